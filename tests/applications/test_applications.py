@@ -11,7 +11,7 @@ from sqlalchemy import MetaData, create_engine, inspect
 
 from qstore import Naming, migrate, mount
 from tests.applications.project import APPLICATIONS, Database, Project
-from tests.support.marks import POSTGRESQL
+from tests.support.marks import POSTGRESQL, exhaustive
 
 pytestmark = pytest.mark.slow
 
@@ -58,7 +58,7 @@ def stores(database: Database) -> set[str]:
         engine.dispose()
 
 
-@pytest.mark.parametrize("dialect", ["sqlite", POSTGRESQL])
+@pytest.mark.parametrize("dialect", ["sqlite", exhaustive(POSTGRESQL)])
 def test_the_same_tests_pass_with_and_without_qstore(
     project: Project, dialect: str, database: Callable[[str], Database]
 ) -> None:
@@ -69,7 +69,8 @@ def test_the_same_tests_pass_with_and_without_qstore(
     assert len(after) == 7
 
 
-@pytest.mark.parametrize("dialect", ["sqlite", POSTGRESQL])
+@pytest.mark.postgresql
+@pytest.mark.parametrize("dialect", [exhaustive("sqlite"), POSTGRESQL])
 def test_both_ways_of_migrating_go_up_and_down_on_both_databases(
     project: Project, dialect: str, database: Callable[[str], Database]
 ) -> None:

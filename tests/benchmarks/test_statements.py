@@ -12,7 +12,7 @@ from tests.benchmarks.statements import count_sqlite_statements, count_statement
 from tests.support import postgres
 from tests.support.processes import children
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
 def count_ten_transactions(_ready, url, file):

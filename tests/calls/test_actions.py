@@ -11,6 +11,8 @@ from qstore.calls.filter import CallFilter
 from tests.calls.scene import Scene
 from tests.support.application import no_statements, only_sqlite
 
+pytestmark = pytest.mark.slow
+
 
 def test_cancel_all_counts_the_calls_that_it_has_cancelled(scene, monkeypatch):
     monkeypatch.setattr(operations, "BATCH", 3)

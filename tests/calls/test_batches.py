@@ -9,6 +9,9 @@ from qstore.calls.stored import postponement_key
 from qstore.localkv.keys import delete_keys
 from tests.calls.scene import id_of
 
+pytestmark = pytest.mark.slow
+
+
 CALLS = 100
 MOST = 55
 """Statements for the search and one batch, with savepoints. One more for each call would exceed it."""

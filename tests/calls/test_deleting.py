@@ -13,6 +13,9 @@ from tests.calls.trips import Trips
 from tests.support.application import BOTH_KINDS
 from tests.support.dashboard_pages import browsing
 
+pytestmark = pytest.mark.slow
+
+
 WAYS = (
     "delete {id}",
     "purge --yes",

@@ -10,6 +10,9 @@ from qstore.explore.call_report import report_on
 from tests.calls.displays import app, displays, run, trips
 from tests.support.workflows import failing, workflow
 
+pytestmark = pytest.mark.slow
+
+
 __all__ = ["app", "trips"]
 
 

@@ -20,6 +20,8 @@ from qstore.calls.records import CallCount
 from tests.calls.scene import Scene
 from tests.support.application import no_statements
 
+pytestmark = pytest.mark.slow
+
 
 def test_each_condition(scene):
     refs = scene.each_state()

@@ -11,6 +11,9 @@ from qstore.calls.filter import CallFilter
 from qstore.queues.internals import internals
 from tests.calls.scene import Scene, id_of
 
+pytestmark = pytest.mark.slow
+
+
 HOUR = 3600
 
 

@@ -9,6 +9,8 @@ from sqlalchemy.orm import DeclarativeBase, MappedAsDataclass, Session, aliased,
 
 import qstore
 
+pytestmark = pytest.mark.slow
+
 
 class Shop(MappedAsDataclass, DeclarativeBase):
     """Its attributes and its `__eq__` must not reach the calls."""

@@ -11,6 +11,9 @@ from qstore import cli, steps
 from tests.calls.displays import app, displays, run, trips
 from tests.support.dashboard_pages import browsing
 
+pytestmark = pytest.mark.slow
+
+
 __all__ = ["app", "trips"]
 
 

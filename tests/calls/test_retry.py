@@ -9,6 +9,8 @@ from tests.calls.trips import Trips
 from tests.support.application import BOTH_KINDS
 from tests.support.workflows import state_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=BOTH_KINDS)
 def trips(app, request):

@@ -12,6 +12,8 @@ from tests.calls.scene import Scene, id_of
 from tests.support.application import Application
 from tests.support.backends import ManualClock
 
+pytestmark = pytest.mark.slow
+
 
 def test_each_state(scene):
     refs = scene.each_state()

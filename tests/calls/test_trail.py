@@ -10,6 +10,8 @@ from qstore import Reject, steps
 from tests.support.application import BOTH_KINDS
 from tests.support.workflows import failing, pass_sleeps, workflow
 
+pytestmark = pytest.mark.slow
+
 
 def listed(app, call, bind=None):
     """Return the fields of each record, and whether it has lasted a minute. None if it has not ended."""

@@ -19,6 +19,9 @@ from qstore.cli import app
 from tests.support.backends import ManualClock
 from tests.support.cli_runner import run, run_last_line
 
+pytestmark = pytest.mark.slow
+
+
 HOUR = 3600
 TRACEBACK = "Traceback (most recent call last):\n  in charge\nKeyError: '[red]\x1b[31m'\n"
 

@@ -14,6 +14,8 @@ from tests.support.file_state import dump, opened, schema, table_names, unchange
 from tests.support.opening import host_engine, open_store, qstore_engine
 from tests.support.reference_files import NEWEST, SIDE_TABLES, STORES, make, make_complete, run
 
+pytestmark = pytest.mark.slow
+
 
 def succeed(*arguments: str, cwd: Path) -> str:
     done = alembic(*arguments, cwd=cwd)

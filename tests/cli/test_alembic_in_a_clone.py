@@ -8,6 +8,8 @@ from tests.support import postgres
 from tests.support.alembic_command import ROOT, alembic, refusal
 from tests.support.reference_files import NEWEST, STORES
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def ini(tmp_path):
@@ -41,6 +43,7 @@ def test_upgrade_head_keeps_a_converted_localkv(ini):
     assert {"localkv.v2", NEWEST["transport"]} <= set(output(ini, "current").split())
 
 
+@pytest.mark.postgresql
 def test_the_url_precedes_the_directory_and_is_shown_without_its_password(ini, tmp_path):
     url = postgres.empty_database().set(password="secret-word")
     setting = url.render_as_string(hide_password=False).replace("%", "%%")

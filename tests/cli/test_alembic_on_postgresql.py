@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from sqlalchemy import URL
 
 from qstore import Naming, migrate
 from tests.support.alembic_command import alembic, refusal
 from tests.support.postgres_schema import ALL, Schema, catalog, engine_on, execute, tables
+
+pytestmark = pytest.mark.slow
 
 
 def shown(url: URL) -> str:
@@ -22,6 +25,7 @@ def succeed(url: URL, *arguments: str, cwd: Path) -> str:
     return done.stdout
 
 
+@pytest.mark.postgresql
 def test_commands_upgrade_stamp_and_downgrade_the_tables(tmp_path: Path, url: URL, upgraded_schema: Schema) -> None:
     execute(url, "CREATE TABLE orders (id INTEGER)")
     succeed(url, "upgrade", "heads", cwd=tmp_path)
@@ -41,6 +45,7 @@ def test_commands_upgrade_stamp_and_downgrade_the_tables(tmp_path: Path, url: UR
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.postgresql
 def test_printed_script_creates_the_same_schema_as_upgrade(tmp_path: Path, url: URL, upgraded_schema: Schema) -> None:
     script = succeed(url, "upgrade", "heads", "--sql", cwd=tmp_path)
     assert tables(url) == set()
@@ -48,6 +53,7 @@ def test_printed_script_creates_the_same_schema_as_upgrade(tmp_path: Path, url: 
     assert catalog(url) == upgraded_schema
 
 
+@pytest.mark.postgresql
 def test_command_accepts_a_prefix_and_a_schema(tmp_path: Path, url: URL) -> None:
     execute(url, 'CREATE SCHEMA "App"')
     names = ("-x", "prefix=Shop_", "-x", "schema=App")

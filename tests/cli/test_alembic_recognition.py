@@ -11,6 +11,8 @@ from tests.support.file_state import unchanged
 from tests.support.foreign_files import FOREIGN, in_state
 from tests.support.reference_files import run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("name", "state", "command"),

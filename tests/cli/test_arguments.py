@@ -6,6 +6,8 @@ from qstore import Event, InvalidInput, LocalKvRepository, LocalQueueRepository,
 from qstore.common.validation import parse_duration
 from tests.support.cli_runner import run
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_duration_is_seconds_or_has_units():
     assert [parse_duration("since", text) for text in ("90", "0.5", "5m", "1h30m")] == [90, 0.5, 300, 5400]

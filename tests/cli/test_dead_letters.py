@@ -16,6 +16,9 @@ from tests.support.backends import ManualClock, backend_of, parameters
 from tests.support.cli_runner import run
 from tests.support.looking import view_of
 
+pytestmark = pytest.mark.slow
+
+
 FAILED: list[tuple[Any, str]] = [
     ({"kind": "charge"}, "KeyError: 'CHF'"),
     ({"data": {"kind": "charge", "text": "\0"}, "kind": "mail"}, "100% full"),

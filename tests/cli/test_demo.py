@@ -127,6 +127,7 @@ def test_web_demo_changes_nothing_if_it_cannot_run(monkeypatch: pytest.MonkeyPat
     assert [(file.name, file.stat().st_size) for file in tmp_path.iterdir()] == [("shop.sqlite", 0)]
 
 
+@pytest.mark.slow
 def test_demo_refuses_a_directory_with_stores(tmp_path: Path) -> None:
     (tmp_path / "localkv.sqlite").touch()
     run = qstore("demo", "--dir", str(tmp_path))
@@ -155,6 +156,7 @@ def test_demo_begins_with_the_three_stores(monkeypatch):
     assert [result for result in results if result not in first_part] == []
 
 
+@pytest.mark.slow
 def test_demo_without_the_extra_says_what_to_install() -> None:
     without = "import sys; sys.modules['typer'] = None; from qstore.__main__ import main; main()"
     run = subprocess.run([sys.executable, "-c", without], capture_output=True, text=True, timeout=60, check=False)

@@ -22,6 +22,7 @@ def test_ci_runs_the_commands_that_install_qstore() -> None:
     assert [command for command in installing if command not in ci] == []
 
 
+@pytest.mark.slow
 def test_alembic_creates_stores_in_a_new_directory(tmp_path: Path) -> None:
     commands = [command for command in commands_of(DOCS / "contributing.md") if command.startswith(".venv/bin/alembic")]
     assert len(commands) == 3

@@ -20,6 +20,8 @@ from tests.support.command import lines, qstore, refused
 from tests.support.looking import fill
 from tests.support.reference_files import NEWEST
 
+pytestmark = pytest.mark.slow
+
 
 def test_messages_are_sent_received_and_acked(tmp_path: Path) -> None:
     assert lines("send", "data/", "first", "--create", cwd=tmp_path) == [{"id": 1}]
@@ -173,6 +175,7 @@ def test_commands_find_mounted_stores_without_a_prefix(tmp_path: Path) -> None:
     engine.dispose()
 
 
+@pytest.mark.postgresql
 def test_a_server_is_used_by_its_url_and_the_password_is_never_printed(tmp_path: Path) -> None:
     url = postgres.database()
     secret = url.set(username=url.username or "postgres", password="s3cret").render_as_string(hide_password=False)

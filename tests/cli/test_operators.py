@@ -26,6 +26,9 @@ from tests.support import postgres
 from tests.support.backends import MOUNTED
 from tests.support.cli_runner import run, run_last_line
 
+pytestmark = pytest.mark.slow
+
+
 PLACES = ("directory", "application")
 
 
@@ -229,6 +232,7 @@ def test_commands_of_doctor_can_be_pasted(place: Path) -> None:
     assert run("doctor", place).startswith("No problems found.\n")
 
 
+@pytest.mark.postgresql
 def test_command_for_a_server_does_not_contain_the_password() -> None:
     url = postgres.empty_database().set(password="s3cret").render_as_string(hide_password=False)
     with LocalQueueRepository.open(url) as queue:
@@ -321,6 +325,7 @@ def test_migrate_refuses_a_directory_without_stores(command: str, tmp_path: Path
             run("migrate", command, directory)
 
 
+@pytest.mark.postgresql
 def test_error_names_the_schema_without_stores() -> None:
     with pytest.raises(FormatError, match="in the schema 'typo'"):
         open_view(postgres.database(), naming=Naming(schema="typo"))

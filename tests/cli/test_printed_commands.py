@@ -122,6 +122,7 @@ def test_message_without_an_expiry_is_released_although_its_group_has_others(tmp
         assert delivered(stores) == [1, 2]
 
 
+@pytest.mark.postgresql
 def test_command_for_a_server_has_no_password_and_uses_the_environment_variable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -15,6 +15,8 @@ from tests.support.command import qstore
 from tests.support.filled_stores import fill, new_server, opened, rows, run_on_file
 from tests.support.reference import ReferenceTransport
 
+pytestmark = pytest.mark.slow
+
 
 def repair(target: str | Path, cwd: Path) -> subprocess.CompletedProcess[str]:
     return qstore("repair", target, cwd=cwd)
@@ -50,6 +52,7 @@ def test_repair_creates_the_side_tables_of_a_store_of_the_reference_implementati
     assert "group_schedule" in line
 
 
+@pytest.mark.postgresql
 def test_repair_rebuilds_the_group_rows_on_a_server(tmp_path: Path) -> None:
     server = new_server()
     with TransportRepository.open(server, event_type=str) as transport:

@@ -19,12 +19,15 @@ from tests.support.command import lines, qstore, refused
 from tests.support.filled_stores import fill, new_server, rows, shown
 from tests.support.marks import on_postgresql
 
+pytestmark = pytest.mark.slow
+
 
 def with_password(url: str) -> str:
     """Add a password, which the server of the tests ignores."""
     return shown(make_url(url).set(password="s3cret"))
 
 
+@pytest.mark.postgresql
 def test_copy_prints_the_rows_of_each_store_and_no_password(tmp_path: Path) -> None:
     fill(str(tmp_path / "data"))
     server = with_password(new_server())
@@ -40,6 +43,7 @@ def test_copy_prints_the_rows_of_each_store_and_no_password(tmp_path: Path) -> N
     assert "s3cret" not in again
 
 
+@pytest.mark.postgresql
 def test_export_and_import_by_way_of_a_server_keep_all_rows(tmp_path: Path) -> None:
     fill(str(tmp_path / "data"))
     [counts] = lines("export", "data", "one.jsonl", cwd=tmp_path)
@@ -150,6 +154,7 @@ def test_errors_are_one_line_without_a_password(source: str, target: str, named:
     assert named in line
 
 
+@pytest.mark.postgresql
 def test_server_without_stores_is_refused_without_its_password(tmp_path: Path) -> None:
     assert "s3cret" not in refused("copy", with_password(new_server()), "data/", cwd=tmp_path)
 

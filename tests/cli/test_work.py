@@ -17,6 +17,9 @@ from tests.support.conditions import PATIENCE, wait_until
 from tests.support.programs import run
 from tests.support.systems import NEW_GROUP, ask_to_stop, only_unix
 
+pytestmark = pytest.mark.slow
+
+
 JOBS = """
 import time
 from qstore import LocalQueueRepository, Worker
@@ -147,7 +150,6 @@ def test_worker_runs_until_a_signal_and_exits_with_code_0(directory: Path, place
     assert "stopped worker" in log
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("options", "name"), [([], "shop"), (["--processes=1"], "shop-1")])
 def test_queues_can_be_chosen_and_each_gets_the_concurrency(
     tmp_path: Path, empty_engine: Engine, options: list[str], name: str
@@ -163,7 +165,6 @@ def test_queues_can_be_chosen_and_each_gets_the_concurrency(
     assert process.returncode == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "urgent", "bulk"),
     [
@@ -184,7 +185,6 @@ def test_the_total_concurrency_can_be_replaced(tmp_path: Path, options: list[str
     assert process.returncode == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
@@ -198,7 +198,6 @@ def test_a_concurrency_that_cannot_apply_is_refused(tmp_path: Path, arguments: l
     assert error in refused("work", *arguments, cwd=tmp_path)
 
 
-@pytest.mark.slow
 def test_unknown_queue_ends_the_command_and_its_processes(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SEVERAL)
     done = run("-m", "qstore", "work", "shop:worker", "--queues=mail", "--processes=2", cwd=tmp_path)

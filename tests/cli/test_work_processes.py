@@ -17,6 +17,7 @@ import pytest
 
 from qstore import LocalQueueRepository
 from qstore.cli.child import Report
+from tests.support.marks import POSTGRESQL, exhaustive
 from tests.support.systems import IS_WINDOWS, KILL, KILLED, NEW_GROUP, ask_to_stop, only_unix, runs
 
 pytestmark = pytest.mark.slow
@@ -24,6 +25,8 @@ pytestmark = pytest.mark.slow
 PATIENCE = 120 if IS_WINDOWS else 60
 WAS_KILLED = f"has exited with code {KILLED}" if IS_WINDOWS else "was ended by signal 9"
 without_server = pytest.mark.parametrize("place", ["sqlite"], indirect=True)
+mainly_on_sqlite = pytest.mark.parametrize("place", ["sqlite", exhaustive(POSTGRESQL)], indirect=True)
+"""For what the supervisor does in the same way on each database."""
 """For commands that handle no message."""
 
 SHOP = """
@@ -193,8 +196,10 @@ def test_killed_child_is_replaced_and_sigterm_stops_all(command: Command) -> Non
     assert sorted(command.pids("signals")) == sorted(set(command.pids("imports")) - {killed})
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(("name", "number"), [("worker", signal.SIGINT), ("async_worker", signal.SIGTERM)])
 @only_unix("SIGTERM from another process")
+@mainly_on_sqlite
 def test_signal_to_all_processes_counts_once(command: Command, name: str, number: int) -> None:
     """systemd does this when it stops a service."""
     command.occupy(name, 2)
@@ -235,7 +240,7 @@ def test_child_that_is_still_loading_ends_with_its_parent(command: Command) -> N
     assert command.end() != 0
 
 
-@pytest.mark.parametrize(("processes", "concurrency"), [(4, 1), (1, 2)])
+@pytest.mark.parametrize(("processes", "concurrency"), [exhaustive(pytest.param(4, 1)), (1, 2)])
 def test_process_whose_handler_never_returns_is_replaced(command: Command, processes: int, concurrency: int) -> None:
     for payload in ["hang", "one", "two"]:
         command.queue.send(payload)
@@ -266,6 +271,7 @@ def test_application_that_cannot_be_loaded_ends_the_command(
 
 
 @pytest.mark.parametrize("name", ["limited", "async_limited"])
+@mainly_on_sqlite
 def test_timeout_starts_the_replacement_at_once_and_ends_threads_and_programs(command: Command, name: str) -> None:
     command.occupy(name, 1)
     command.queue.send("convert")
@@ -280,6 +286,7 @@ def test_timeout_starts_the_replacement_at_once_and_ends_threads_and_programs(co
     assert len(command.pids("attempt 1")) == len(command.pids("began")) == 3
 
 
+@mainly_on_sqlite
 def test_handler_that_blocks_the_event_loop_ends_after_its_timeout(command: Command) -> None:
     command.queue.send("convert")
     command.start("blocking", 1)
@@ -310,6 +317,7 @@ def test_missing_tables_end_the_command(command: Command) -> None:
     assert "Run your migrations" in command.log
 
 
+@mainly_on_sqlite
 def test_replacement_that_cannot_be_loaded_is_tried_three_times(command: Command) -> None:
     command.occupy("worker", 1)
     (command.directory / "shop.py").write_text("raise RuntimeError('half deployed')")
@@ -319,6 +327,7 @@ def test_replacement_that_cannot_be_loaded_is_tried_three_times(command: Command
 
 
 @pytest.mark.parametrize("name", ["worker", "async_worker"])
+@mainly_on_sqlite
 def test_max_messages_replaces_the_process_without_an_attempt_or_a_warning(command: Command, name: str) -> None:
     command.queue.send_many(["quick"] * 7)
     command.start(name, None, "--max-messages=3")
@@ -340,6 +349,7 @@ def test_max_messages_counts_the_batches_of_all_threads(command: Command) -> Non
 
 
 @pytest.mark.parametrize("name", ["hasty", "async_hasty"])
+@mainly_on_sqlite
 def test_max_messages_lets_handlers_finish_beyond_grace(command: Command, name: str) -> None:
     command.queue.send("wait")
     command.start(name, 1, "--max-messages=1")
@@ -357,6 +367,7 @@ def test_max_messages_lets_handlers_finish_beyond_grace(command: Command, name: 
 
 
 @pytest.mark.parametrize("name", ["worker", "async_worker"])
+@mainly_on_sqlite
 def test_reload_runs_the_new_code_and_waits_after_a_syntax_error(command: Command, name: str) -> None:
     source = command.directory / "shop.py"
     command.queue.send("wait")

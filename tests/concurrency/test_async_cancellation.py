@@ -25,6 +25,7 @@ from tests.support.cancelling import (
     without_cancelling,
 )
 from tests.support.histories import chosen, replayable
+from tests.support.marks import exhaustive_except
 from tests.support.seeds import seed_of
 
 pytestmark = pytest.mark.slow
@@ -34,7 +35,7 @@ CANCELS = {"opened": 400, "host": 250, "connection": 175, "session": 175}
 """The numbers of calls to cancel, 1,000 in total."""
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", exhaustive_except(["opened", "session"], KINDS))
 def test_stores_match_the_model_after_a_thousand_random_cancellations(kind: str, tmp_path: Path) -> None:
     for seed in chosen(1):
         steps: list[str] = []

@@ -18,7 +18,7 @@ from tests.concurrency.harness.disks import not_possible
 from tests.concurrency.harness.kill_points import REVISION_POINTS
 from tests.concurrency.harness.other_programs import check_after_kill, downgrade_and_upgrade
 from tests.concurrency.harness.rounds import Round, run
-from tests.support.marks import on_postgresql
+from tests.support.marks import exhaustive, exhaustive_except, on_postgresql
 from tests.support.processes import children
 from tests.support.seeds import seed_of
 from tests.support.situations import new_store
@@ -38,8 +38,8 @@ NO_EVENT_LOOP = r"(?s)Exception ignored in: <function BaseEventLoop.__del__.*?no
     ("backend", "seconds", "steps"),
     [
         ("opened", 8, 3000),
-        ("async", 8, 3000),
-        on_postgresql(pytest.param("psycopg", 8, 3000)),
+        exhaustive(pytest.param("async", 8, 3000)),
+        exhaustive(on_postgresql(pytest.param("psycopg", 8, 3000))),
         on_postgresql(pytest.param("asyncpg", 8, 3000)),
         ("turso", 3, 1500),
     ],
@@ -60,7 +60,12 @@ def test_stores_lose_and_repeat_nothing_during_random_faults(backend: str, secon
             counted[what] += int(number.replace(",", ""))
 
 
-@pytest.mark.parametrize("variant", [name for name in VARIANTS if name != IN_TWO])
+@pytest.mark.parametrize(
+    "variant",
+    exhaustive_except(
+        ["an ack without a fence", "a publish in two transactions"], [name for name in VARIANTS if name != IN_TWO]
+    ),
+)
 def test_harness_detects_a_version_with_a_bug(variant: str) -> None:
     _, found_as, faults = VARIANTS[variant]
     if missing := not_possible(faults):

@@ -20,7 +20,7 @@ from qstore.transport.postgresql_claims import MAKE_AVAILABLE
 from tests.support import postgres
 from tests.support.backends import MOUNTED, ManualClock
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
 class Transport:

@@ -15,7 +15,7 @@ from qstore import LocalKvRepository
 from tests.support import postgres
 from tests.support.backends import MOUNTED, ManualClock
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("read", ["get", "exists"])

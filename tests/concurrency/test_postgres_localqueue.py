@@ -24,7 +24,7 @@ from tests.support import postgres
 from tests.support.awaiting import EventLoop
 from tests.support.backends import MOUNTED
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
 RECEIVERS = 8

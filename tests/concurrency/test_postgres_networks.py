@@ -27,6 +27,7 @@ from tests.support.processes import Ready, children
 from tests.support.proxy import start_proxy
 
 pytestmark = [
+    pytest.mark.postgresql,
     pytest.mark.slow,
     pytest.mark.skipif(
         getattr(os, "geteuid", lambda: 1)() != 0 or shutil.which("ip") is None,

@@ -26,7 +26,7 @@ from tests.support.backends import MOUNTED
 from tests.support.conditions import wait_until
 from tests.support.postgres_checks import wrong_states
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
 LEVELS = ("read committed", "repeatable read", "serializable")

@@ -8,11 +8,12 @@ import pytest
 
 from tests.concurrency.postgres_stress import LOADS, Load, run_stress_test
 from tests.support import postgres
+from tests.support.marks import exhaustive_except
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
-@pytest.mark.parametrize("load", LOADS)
+@pytest.mark.parametrize("load", exhaustive_except(["10 groups"], LOADS))
 def test_eight_processes_lose_nothing_while_processes_and_sessions_are_killed(load: str) -> None:
     enough = Counter({"published": 100, "held": 100, "acked": 100, "processes killed": 1, "sessions ended": 1})
     counts = Counter[str]()

@@ -27,7 +27,7 @@ from tests.support.postgres_checks import Note, deadlocks, drained, faults, wron
 from tests.support.processes import children
 from tests.support.seeds import seed_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
 ISOLATIONS = ("repeatable read", "serializable")

@@ -15,14 +15,14 @@ from qstore.transport import postgresql_statements as transport_on_a_server
 from qstore.transport import sqlite_statements as transport
 from tests.concurrency.broken_statements import broken
 from tests.concurrency.harness.sequences import STORES, run_sequence
-from tests.support.backends import CHOSEN, ON_A_SERVER, backend_of, parameters
+from tests.support.backends import CHOSEN, IN_CI, ON_A_SERVER, backend_of, parameters
 from tests.support.histories import chosen
 from tests.support.marks import on_postgresql
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("kind", parameters(CHOSEN))
+@pytest.mark.parametrize("kind", parameters(CHOSEN, IN_CI))
 @pytest.mark.parametrize("store", STORES)
 def test_each_call_returns_what_the_model_expects(store: str, kind: str, tmp_path: Path) -> None:
     for seed in chosen(4 if kind in ON_A_SERVER or "turso" in kind else 12):

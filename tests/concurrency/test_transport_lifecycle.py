@@ -219,6 +219,7 @@ def test_messages_beside_a_program_that_only_knows_the_format(history: History) 
     assert history.claimed > 300
 
 
+@pytest.mark.postgresql
 def test_messages_on_a_server(engine: Engine, server_clock: ManualClock) -> None:
     history = History(TransportRepository(engine, event_type=str, naming=MOUNTED), server_clock, 8)
     history.run(1500)

@@ -41,13 +41,15 @@ def impatient_backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterato
         yield backend
 
 
-DEFAULT_HOSTS = (SYNC_HOSTS[1], ASYNC_HOSTS[1])
-"""A Session and an AsyncSession on an engine with SQLAlchemy's defaults. Tests on the other hosts are slow."""
+DEFAULT_HOSTS = (SYNC_HOSTS[1], SYNC_HOSTS[2], ASYNC_HOSTS[1])
+"""A Session and an AsyncSession on an engine with SQLAlchemy's defaults, and a Connection with the BEGIN recipe."""
 
 
 @pytest.fixture(
     params=[
-        pytest.param(host, marks=() if host in DEFAULT_HOSTS else pytest.mark.slow, id=f"{host[0]}, {host[1].__name__}")
+        pytest.param(
+            host, marks=() if host in DEFAULT_HOSTS else pytest.mark.exhaustive, id=f"{host[0]}, {host[1].__name__}"
+        )
         for host in (*SYNC_HOSTS, *ASYNC_HOSTS)
     ]
 )

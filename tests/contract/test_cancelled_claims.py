@@ -78,6 +78,7 @@ def test_delivery_to_a_cancelled_call_is_undone_and_does_not_count(driver: str, 
         postgres.drop(url)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("store", ["transport", "localqueue"])
 @pytest.mark.parametrize("driver", ["sqlite", on_postgresql("psycopg"), on_postgresql("asyncpg")])
 def test_call_that_runs_when_its_event_loop_ends_gives_back_what_it_took(
@@ -211,6 +212,8 @@ def test_undo_of_a_cancelled_call_is_not_cancelled_while_it_waits_for_the_write_
     asyncio.run(main())
 
 
+@pytest.mark.timing
+@pytest.mark.postgresql
 @pytest.mark.parametrize("store", ["transport", "localqueue"])
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_message_is_given_back_if_the_event_loop_ends_before_it_has_read_the_reply(driver: str, store: str) -> None:

@@ -63,6 +63,7 @@ def test_each_operation_is_one_trip(tmp_path, monkeypatch, connect_args):
     asyncio.run(run())
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("connect_args", SETTINGS, ids=str)
 def test_errors_are_translated_and_change_nothing(tmp_path, connect_args):
     async def run():

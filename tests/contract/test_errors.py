@@ -158,6 +158,7 @@ RAISE: dict[Raising, tuple[type[QstoreError], str | None, dict[str, Any]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("raising", RAISE, ids=lambda raising: raising.__name__[1:])
 def test_an_error_keeps_its_code_and_attributes_when_awaited_or_pickled(raising: Raising, tmp_path: Path) -> None:
     kind, code, data = RAISE[raising]

@@ -164,6 +164,7 @@ def test_one_mount_serves_both_formats_with_one_statement_for_each_write(engines
             event.remove(engine, "before_cursor_execute", note)
 
 
+@pytest.mark.postgresql
 def test_snapshot_from_before_the_change_writes_a_version(engine: Engine) -> None:
     with engine.execution_options(isolation_level="REPEATABLE READ").begin() as early:
         early.exec_driver_sql("SELECT 1")

@@ -31,6 +31,7 @@ def path(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_each_page_equals_a_plain_offset_query_in_random_histories(path: Path, clock: ManualClock) -> None:
     with on_engine("sync", "localkv", path, clock=clock) as (kv, engine):
         with engine.connect() as ours, closing(sqlite3.connect(path, isolation_level=None)) as theirs:

@@ -13,7 +13,7 @@ import pytest
 from qstore import PayloadTooLarge
 from tests.contract.contents import unchanged
 from tests.contract.formats import each_format
-from tests.support.backends import Backend, ManualClock
+from tests.support.backends import Backend, ManualClock, every_backend
 
 pytestmark = each_format
 
@@ -58,6 +58,7 @@ def test_a_value_of_any_bytes_type_is_returned_as_bytes(backend: Backend, value:
     assert {type(stored) for (stored,) in backend.sql("localkv", "SELECT value FROM {kv}")} == {bytes}
 
 
+@every_backend
 def test_a_value_is_returned_unchanged(backend: Backend) -> None:
     kv = backend.localkv()
     for value in (b"\x00", b"", b"\xff\xfe", bytes(range(256))):

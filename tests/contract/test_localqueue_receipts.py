@@ -6,7 +6,7 @@ import pytest
 
 from qstore import LocalQueueRepository, ReceivedMessage, StaleReceipt
 from tests.contract.contents import unchanged
-from tests.support.backends import Backend, ManualClock
+from tests.support.backends import Backend, ManualClock, every_backend
 
 settle_each = pytest.mark.parametrize("settle", ["ack", "nack"])
 
@@ -16,6 +16,7 @@ def _receive(queue: LocalQueueRepository, timeout: float = 30) -> ReceivedMessag
     return message
 
 
+@every_backend
 def test_ack_removes_only_its_message(backend: Backend) -> None:
     queue = backend.localqueue()
     queue.send_many(["a", "b"])

@@ -175,6 +175,7 @@ def _open_at_once(directory: str, store: str, number: int) -> int:
         return int(calls[store]())
 
 
+@pytest.mark.slow
 @each_store
 def test_12_processes_can_open_a_new_store_at_the_same_time(tmp_path: Path, store: str) -> None:
     """Half of the processes use the async repositories."""

@@ -146,6 +146,7 @@ def queue_behind(proxy: Proxy, kind: str) -> Iterator[tuple[Any, Any]]:
         yield queue, calls
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize(
     "kind",
     [
@@ -174,6 +175,7 @@ def test_silent_call_fails_and_later_calls_use_new_connections(url: URL, kind: s
         wait_until(lambda: not listeners(url) & old_listeners)
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize(
     ("kind", "step"), [("opened", "_poll"), on_postgresql(pytest.param("async psycopg", "_listen"))]
 )
@@ -198,6 +200,7 @@ def test_silent_listener_makes_the_waiting_call_try_its_own_connection(
         pool.submit(calls.send, "text").result(20)
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_call_goes_on_after_a_silent_ping(url: URL, driver: str) -> None:
     with start_proxy(url) as proxy, closing(EventLoop()) as loop:

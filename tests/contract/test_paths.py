@@ -73,6 +73,7 @@ def test_an_existing_file_is_the_store_itself_whatever_its_name(store: str, twin
     assert files(directory) == ["without_suffix"]
 
 
+@pytest.mark.slow
 @each_store
 @pytest.mark.parametrize("path", ["new.db", "new", "new.d/", "directory.d"])
 def test_a_command_uses_the_same_file_as_open(path: str, store: str, directory: Path) -> None:

@@ -25,6 +25,8 @@ from tests.support.backends import (
 )
 from tests.support.events import claim, event
 
+pytestmark = pytest.mark.postgresql
+
 
 @pytest.mark.parametrize("write", [write for write, (store, _) in WRITES.items() if store == "transport"])
 def test_after_each_write_the_group_rows_match_their_messages(

@@ -10,6 +10,8 @@ from qstore import FormatError, LocalQueueRepository, TransportRepository
 from qstore.transport import postgresql_tidy
 from tests.support.backends import MOUNTED
 
+pytestmark = pytest.mark.postgresql
+
 
 @pytest.mark.parametrize("in_session", ["claim", "ack", "nothing"])
 def test_each_message_has_one_chance_to_tidy(engine: Engine, monkeypatch: pytest.MonkeyPatch, in_session: str) -> None:

@@ -159,6 +159,7 @@ def test_statements_of_a_strict_ack_in_a_sqlite_transaction(host: Host, store: s
     assert seen == [statement for statement in expected if statement not in unseen]
 
 
+@pytest.mark.postgresql
 def test_strict_ack_in_a_postgresql_transaction_is_one_statement(engine: Engine) -> None:
     queue = LocalQueueRepository(engine, naming=MOUNTED)
     queue.send("text")

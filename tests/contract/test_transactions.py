@@ -18,7 +18,7 @@ from tests.contract.contents import contents, unchanged
 from tests.contract.filled import MULTI_STATEMENT_WRITES, READS, WRITES, WRITES_WITHOUT_CLOCK, fill
 from tests.contract.formats import each_format
 from tests.contract.locks import lock_is_free, write_locked
-from tests.support.backends import STORES, Backend, ManualClock, backend_of
+from tests.support.backends import STORES, Backend, ManualClock, backend_of, every_backend
 from tests.support.events import drained, event
 
 R = TypeVar("R")
@@ -30,6 +30,7 @@ each_read = pytest.mark.parametrize("read", READS)
 
 @each_write
 @each_format
+@every_backend
 def test_a_write_changes_its_store(backend: Backend, clock: ManualClock, write: str) -> None:
     """The other tests rely on this when they check that a failed write changes nothing."""
     store, call = WRITES[write]
@@ -138,6 +139,7 @@ def test_a_locked_store_raises_store_busy_and_the_call_can_be_repeated(
     assert contents(impatient_backend, store) != before
 
 
+@pytest.mark.slow
 def test_a_repository_can_be_used_after_many_busy_calls(impatient_backend: Backend) -> None:
     """There are more calls than the pool has connections."""
     transport = impatient_backend.transport()

@@ -11,7 +11,7 @@ import pytest
 
 from qstore import Lease, StaleLease, TransportRepository
 from tests.contract.contents import unchanged
-from tests.support.backends import Backend, ManualClock
+from tests.support.backends import Backend, ManualClock, every_backend
 from tests.support.events import claim, drained, event
 
 Settle = Callable[[TransportRepository, Lease], Any]
@@ -118,6 +118,7 @@ def test_extend_does_not_change_last_claimed_at(backend: Backend, clock: ManualC
 
 
 @settle_each
+@every_backend
 def test_the_old_lease_is_stale_after_an_extend(backend: Backend, clock: ManualClock, settle: Settle) -> None:
     transport = backend.transport(clock=clock)
     transport.publish("g", event("a"))

@@ -236,6 +236,7 @@ def test_an_event_may_be_nested_200_levels_deep(tmp_path: Path) -> None:
             sent_through(tmp_path, Event, nested(levels))
 
 
+@pytest.mark.slow
 def test_a_payload_that_is_far_too_large_is_refused_before_it_is_converted(queue: LocalQueueRepository) -> None:
     doubled: list[Any] = []
     for _ in range(60):

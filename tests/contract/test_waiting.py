@@ -134,6 +134,7 @@ def test_waiting_call_also_gets_messages_of_other_repositories(
     assert waiting.result() == sent
 
 
+@pytest.mark.timing
 def test_waiting_claim_ignores_groups_below_its_priority(shared_backend: Backend, threads: ThreadPoolExecutor) -> None:
     transport = shared_backend.transport()
     waiting = waits(lambda: transport.claim("worker", min_priority=2, wait=60), threads)

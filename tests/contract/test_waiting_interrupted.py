@@ -128,6 +128,7 @@ def test_child_that_is_forked_while_a_thread_waits_can_send_the_message(
         assert waiting.result() is not None
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @only_unix("fork")
 def test_calls_are_woken_again_after_no_thread_could_be_started_during_a_fork(
@@ -146,6 +147,7 @@ def test_calls_are_woken_again_after_no_thread_could_be_started_during_a_fork(
             assert call.result() is not None
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*was deleted while still open:ResourceWarning")  # from psycopg
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")  # from sqlite3, since Python 3.13
 @pytest.mark.parametrize("target", ["file", on_postgresql("server")])
@@ -174,6 +176,7 @@ def test_waiting_call_raises_the_error_if_the_file_is_replaced(tmp_path: Path, t
     transport.close()
 
 
+@pytest.mark.timing
 def test_closed_event_loop_does_not_stop_the_other_waiting_calls(tmp_path: Path, threads: ThreadPoolExecutor) -> None:
     with TransportRepository.open(tmp_path) as transport:
         loop = asyncio.new_event_loop()
@@ -194,6 +197,7 @@ async def _opened(path: Path) -> AsyncTransportRepository:
     return await AsyncTransportRepository.open(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["file", on_postgresql("server")])
 def test_cancelled_waits_leave_no_message_in_flight(
     target: str, tmp_path: Path, request: pytest.FixtureRequest
@@ -221,6 +225,8 @@ def test_cancelled_waits_leave_no_message_in_flight(
     asyncio.run(main(tmp_path if target == "file" else request.getfixturevalue("url")))
 
 
+@pytest.mark.slow
+@pytest.mark.postgresql
 def test_waiting_call_survives_the_loss_of_its_connection(url: URL, threads: ThreadPoolExecutor) -> None:
     with TransportRepository.open(url) as transport:
         waiting = waits(lambda: transport.claim("worker", wait=LONG), threads)
@@ -240,6 +246,7 @@ def test_close_also_closes_the_connection_that_watched_the_file(tmp_path: Path) 
     assert [path.name for path in tmp_path.iterdir()] == ["transport.sqlite"]
 
 
+@pytest.mark.postgresql
 def test_close_also_closes_the_connection_that_listened(url: URL) -> None:
     with TransportRepository.open(url) as transport:
         transport.claim("worker", wait=0.01)

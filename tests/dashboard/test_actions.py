@@ -38,6 +38,7 @@ def try_each_action(app: Any, queue: Any, target: Any, *, has_tasks: bool = Fals
     assert contents(target, name) == {"messages": ready, "dead": [], "pauses": []}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_url", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["engine", "url"])
 def test_each_action_on_mounted_queues(empty_engine: Engine, create: Any, as_url: bool) -> None:
     stores = mount(MetaData(), queues=["mail"], ordered_queues=["orders"])
@@ -47,6 +48,7 @@ def test_each_action_on_mounted_queues(empty_engine: Engine, create: Any, as_url
     try_each_action(app, stores.transport(empty_engine, name="orders"), empty_engine, has_tasks=True)
 
 
+@pytest.mark.slow
 def test_each_action_in_a_data_directory(create: Any, tmp_path: Path) -> None:
     with LocalQueueRepository.open(tmp_path, name="mail") as mail, TransportRepository.open(tmp_path) as transport:
         try_each_action(create(kind="asgi"), mail, tmp_path)

@@ -15,7 +15,7 @@ from qstore.dashboard.request_context import Checkup, RequestContext
 from qstore.explore.doctor import examine
 from tests.support.dashboard_pages import Html, Shop, browsing
 
-pytestmark = pytest.mark.usefixtures("without_doctor")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
 ADA = '<b>Äda "L"</b>'
 

@@ -31,6 +31,7 @@ def walk(host: Any, mount: str, **scope: Any) -> None:
     assert call(host, f"{mount}/other", **scope).status_code == 404
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mount", [pytest.param("/admin/queues", marks=pytest.mark.slow), "/queue"])
 def test_below_a_path_in_starlette_and_in_werkzeug(create: Any, mount: str) -> None:
     host = Starlette()

@@ -11,6 +11,8 @@ from qstore import Event, LocalQueueRepository, migrate, mount
 from qstore.explore.browse.dead_letters import DeadLetters
 from tests.support.dashboard_calls import SAME_ORIGIN, add, call, contents, text_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["localqueue", "transport"])
 def mounted(request, empty_engine):

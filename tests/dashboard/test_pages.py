@@ -47,6 +47,7 @@ def marked(tmp_path_factory):
     engine.dispose()
 
 
+@pytest.mark.slow
 def test_html_in_stored_text_stays_text_on_every_page(marked):
     pages = crawl(marked.engine)
     assert {address.partition("?")[0].removeprefix("./") for address in pages} == set(PAGES)
@@ -57,6 +58,7 @@ def test_html_in_stored_text_stays_text_on_every_page(marked):
     assert [field for field in FIELDS if markup(field) not in text] == []
 
 
+@pytest.mark.slow
 def test_a_reader_without_payloads_sees_no_payload_value_traceback_or_action(marked):
     pages = crawl(marked.engine, "read", show_payloads=False)
     source = " ".join(page.source for page in pages.values())
@@ -72,6 +74,7 @@ def test_a_confirmation_hides_the_payload(marked):
     assert "x-payload" not in page.source
 
 
+@pytest.mark.slow
 def test_values_that_an_error_quotes_are_hidden_with_the_payloads(shop):
     shop.add_dead_letters(1, "IntegrityError: UNIQUE\n[SQL: INSERT INTO cards VALUES (?)]\n[parameters: ('visa4111',)]")
     shop.add_failures(1, "ValidationError: card [type=int_parsing, input_value='visa4111', input_type=str]")
@@ -125,6 +128,7 @@ def test_pages_about_queues_say_that_a_file_has_only_keys(tmp_path):
     assert all("There is no queue here" in pages[address].text for address in ("./", "failures", "workers"))
 
 
+@pytest.mark.slow
 def test_the_pages_of_a_list_have_each_row_once_and_keep_the_filter(shop):
     shop.add_dead_letters(51, "Timeout")
     shop.add_dead_letters(1, "Refused")
@@ -193,6 +197,7 @@ def test_a_bulk_action_leaves_an_earlier_message_that_dies_after_the_confirmatio
     assert result.ids == [slow.id]
 
 
+@pytest.mark.slow
 def test_the_overview_names_a_group_that_waits_behind_a_failing_message(shop):
     shop.orders.publish_many([("acme", qstore.Event(kind="charge"))] * 2)
     shop.orders.nack(shop.orders.claim("w"), delay=600)
@@ -218,6 +223,7 @@ def test_a_wrong_address_gets_a_clear_error_and_none_of_its_text_becomes_a_resul
         assert "call us" not in visit("?done=redrive&count=call+us").source
 
 
+@pytest.mark.slow
 def test_the_verdict_waits_for_doctor_and_hints_do_not_spoil_it(shop):
     shop.mails.delete(shop.mails.send("gone"))  # otherwise, doctor finds an attempt of an id that was never given out
     shop.add_failures(1, "Timeout")
@@ -232,6 +238,7 @@ def test_the_verdict_waits_for_doctor_and_hints_do_not_spoil_it(shop):
     assert "1 thing needs attention" in shop.overview(None).text
 
 
+@pytest.mark.slow
 def test_each_problem_is_listed_once_and_leaves_before_doctor_runs_again(shop):
     shop.add_dead_letters(2, "Timeout")
     shop.mails.pause("new server")

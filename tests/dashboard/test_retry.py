@@ -11,7 +11,7 @@ from sqlalchemy.orm import sessionmaker
 import qstore
 from tests.support.dashboard_pages import browsing
 
-pytestmark = pytest.mark.usefixtures("without_doctor")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
 both_queues = pytest.mark.parametrize("name", ["default", "orders"])
 

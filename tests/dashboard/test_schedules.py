@@ -7,7 +7,7 @@ import pytest
 from tests.support.dashboard_pages import browsing, crawl
 from tests.support.reports import Reports
 
-pytestmark = pytest.mark.usefixtures("without_doctor")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import qstore
 from qstore.dashboard.pages import PAGES
 from tests.support.dashboard_pages import Shop, browsing
 
-pytestmark = pytest.mark.usefixtures("without_doctor")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
 MOST = 12
 

@@ -23,6 +23,8 @@ from tests.support.dashboard_calls import SAME_ORIGIN, add, call, call_asgi, con
 from tests.support.databases import empty_database
 from tests.support.marks import on_postgresql
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def visits(monkeypatch: pytest.MonkeyPatch) -> list[RequestContext]:
@@ -49,7 +51,6 @@ def test_stores_and_queues_appear_when_they_are_created(create: Any, tmp_path: P
         assert f"queue?name={name}" in text_of(call(app, "/"))
 
 
-@pytest.mark.slow
 def test_a_queue_appears_after_the_migration_that_adds_it(empty_engine: Engine, create: Any) -> None:
     apps = create(empty_engine), create(empty_engine.url)
     assert [call(app, "/").status_code for app in apps] == [503, 503]
@@ -58,7 +59,7 @@ def test_a_queue_appears_after_the_migration_that_adds_it(empty_engine: Engine, 
         assert [f"queue?name={name}" in text_of(call(app, "/")) for app in apps] == [True, True]
 
 
-@pytest.mark.slow
+@pytest.mark.postgresql
 def test_the_dashboard_recovers_after_an_outage_and_shows_no_password(engine: Engine, create: Any) -> None:
     url = engine.url if engine.url.password else engine.url.set(password="secret-word")
     own, is_down = create_engine(url), True
@@ -152,7 +153,6 @@ def test_doctor_runs_in_the_background_once_a_minute_and_its_failure_is_a_findin
     assert "broken" in visits[-1].checkup.findings[0].sentence
 
 
-@pytest.mark.slow
 def test_qstore_needs_no_web_library_and_the_dashboard_names_its_extra() -> None:
     program = """if True:
         import sys

@@ -8,7 +8,7 @@ from sqlalchemy import text
 from qstore.activity.records import Attempt, Presence, Total
 from tests.support.dashboard_pages import Shop, browsing
 
-pytestmark = pytest.mark.usefixtures("without_doctor")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
 
 def names(page):

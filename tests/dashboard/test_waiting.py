@@ -16,7 +16,7 @@ from qstore.dashboard.pages.timeline import timeline
 from qstore.explore import doctor
 from tests.support.dashboard_pages import browsing
 
-pytestmark = pytest.mark.usefixtures("without_doctor")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
 metadata = MetaData()
 tasks = qstore.Tasks(metadata, queues=["default"], ordered_queues=["orders"])

@@ -65,7 +65,7 @@ def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleTy
             del sys.modules[name]
 
 
-QUICK = ("getting-started", "models", "slow-tasks", "stores", "tasks")
+QUICK = ("models", "stores")
 """Pages that the default tests run. CI runs all."""
 
 LIBRARIES = {

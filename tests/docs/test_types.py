@@ -10,13 +10,15 @@ from pathlib import Path
 import pytest
 
 from tests.support.manual import ROOT, RUNNABLE, blocks_of, blocks_to_run
+from tests.support.marks import exhaustive_except
 from tests.support.systems import lock_on_unix
 
 WITH_PYTHON = [page for page in RUNNABLE if any(block.language == "python" for block in blocks_of(page))]
+IN_CI = [page for page in WITH_PYTHON if page.stem in ("README", "data-layer", "getting-started", "stores", "tasks")]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", WITH_PYTHON, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", exhaustive_except(IN_CI, WITH_PYTHON), ids=lambda page: page.stem)
 def test_code_blocks_pass_mypy_strict(page: Path, tmp_path: Path) -> None:
     pytest.importorskip("mypy", reason="the extra dev contains mypy")
     blocks = [block for block in blocks_to_run(page) if block.language == "python"]

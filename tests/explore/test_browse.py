@@ -23,6 +23,9 @@ from tests.support import postgres
 from tests.support.backends import ManualClock, parameters
 from tests.support.looking import NOW, filled, view_of
 
+pytestmark = pytest.mark.slow
+
+
 Shop = tuple[Engine, MountedStores, View]
 
 
@@ -210,6 +213,7 @@ def test_failures_totals_and_schedules(shop: Shop) -> None:
             call()
 
 
+@pytest.mark.postgresql
 def test_on_a_server_a_search_for_one_held_state_does_not_read_the_other(tmp_path: Path, clock: ManualClock) -> None:
     with filled("postgres", tmp_path, clock) as backend, view_of("postgres", backend, clock) as view:
         transport = backend.transport(clock=clock)

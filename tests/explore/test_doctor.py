@@ -19,6 +19,8 @@ from tests.support.made_files import made
 from tests.support.opening import open_store
 from tests.support.reference_files import STORES, make
 
+pytestmark = pytest.mark.slow
+
 
 def test_doctor_finds_nothing_in_healthy_stores_and_changes_nothing(tmp_path: Path) -> None:
     backend = Backend(tmp_path)

@@ -10,6 +10,8 @@ from qstore.explore.doctor import server
 from tests.support import postgres
 from tests.support.findings import kinds
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
 
 def test_doctor_checks_the_settings_of_a_server() -> None:
     url = postgres.database()

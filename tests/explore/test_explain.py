@@ -24,7 +24,10 @@ from tests.support.backends import ManualClock, backend_of, parameters
 from tests.support.cli_runner import run
 from tests.support.command import lines, qstore
 from tests.support.looking import NOW, view_of
-from tests.support.seeds import seeds_of
+from tests.support.marks import exhaustive_except
+from tests.support.seeds import seed_of, seeds_of
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
@@ -85,6 +88,7 @@ def test_explain_describes_a_message_of_the_localqueue(view: View) -> None:
     assert "will be received after 1 older message" in str(found[2])
 
 
+@pytest.mark.postgresql
 def test_explain_skips_groups_without_messages() -> None:
     """On PostgreSQL, a group keeps its row for a while after its last message."""
     url = postgres.database().render_as_string(hide_password=False)
@@ -217,8 +221,7 @@ def test_text_that_is_not_utf8_is_shown_and_explained(tmp_path: Path) -> None:
     assert lines("explain", ".", "--seq", 1, cwd=tmp_path)[0]["group_id"] == "a?b"
 
 
-@pytest.mark.slow  # compares explain with hundreds of claims
-@pytest.mark.parametrize("seed", seeds_of(range(3)))
+@pytest.mark.parametrize("seed", exhaustive_except([seed_of(0)], seeds_of(range(3))))
 def test_a_claim_takes_the_group_that_explain_calls_next(tmp_path: Path, clock: ManualClock, seed: int) -> None:
     import random
 

@@ -100,6 +100,7 @@ def test_file_of_another_program_is_sound_and_the_dashboard_shows_its_versions(t
     app.close()
 
 
+@pytest.mark.slow
 def test_kv_commands_write_only_with_the_token_that_get_prints(tmp_path: Path) -> None:
     def kv(command: str, *arguments: str) -> tuple[int, Any]:
         line = ["kv", command, str(tmp_path), "a", *arguments, "--json"]

@@ -150,6 +150,7 @@ def test_commands_cover_all_queues(place: str) -> None:
     check_commands(place)
 
 
+@pytest.mark.postgresql
 def test_commands_cover_all_queues_on_a_server() -> None:
     url = postgres.empty_database().render_as_string(hide_password=False)
     fill(url)

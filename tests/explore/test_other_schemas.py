@@ -8,6 +8,8 @@ import qstore
 from qstore.cli import app
 from tests.support.databases import empty_database
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
 
 @pytest.fixture
 def engine(tmp_path):

@@ -15,6 +15,8 @@ from tests.explore.concerns import HOUR, found
 from tests.support import postgres
 from tests.support.conditions import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 class App:
     """An application with an hourly schedule. Its clock starts half an hour after a tick, some hours ago."""
@@ -95,7 +97,8 @@ def test_a_schedule_whose_call_is_not_done_is_a_problem(engine, error, why):
     assert (unfinished.message_id, unfinished.is_hint) == (1, False)
 
 
-@pytest.mark.slow
+@pytest.mark.timing
+@pytest.mark.postgresql
 def test_schedules_are_checked_on_postgres_with_the_clock_of_the_server(monkeypatch):
     with ExitStack() as closing:
         closing.callback(postgres.drop, url := postgres.database())

@@ -10,6 +10,8 @@ from qstore.explore.rows.similar import shape_of
 from tests.support.cli_runner import run
 from tests.support.dashboard_pages import browsing
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("one", "other", "are_similar"),

@@ -15,6 +15,8 @@ from qstore import Event, FormatError, LocalKvRepository, LocalQueueRepository, 
 from tests.support.command import qstore
 from tests.support.dashboard_pages import browsing
 
+pytestmark = pytest.mark.slow
+
 
 def replace(path: Path) -> None:
     path.write_bytes(b"not a database" * 100)

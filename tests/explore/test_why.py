@@ -22,6 +22,9 @@ from tests.support.cli_runner import run, run_last_line
 from tests.support.findings import by_hand, kinds
 from tests.support.marks import on_postgresql
 
+pytestmark = pytest.mark.slow
+
+
 DAY = 86_400
 
 

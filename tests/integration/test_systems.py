@@ -53,6 +53,7 @@ def test_redirected_output_is_utf8_unless_the_user_chooses_an_encoding(tmp_path)
     assert "Łukasz".encode("cp1250") in output_of("peek", tmp_path, PYTHONIOENCODING="cp1250")
 
 
+@pytest.mark.slow
 def test_arguments_arrive_as_they_were_passed(tmp_path):
     payload = "100%% or $$5 for %PATH%"
     output_of("send", tmp_path, payload, "--create")
@@ -81,6 +82,7 @@ def test_printed_commands_are_quoted_for_powershell(monkeypatch, argument, quote
     assert shell.quote(argument) == quoted
 
 
+@pytest.mark.slow
 def test_path_with_spaces_and_other_letters_works_in_each_form(tmp_path):
     directory = tmp_path / f"My {NAME} #1 100%"
     with LocalQueueRepository.open(directory / "jobs.sqlite") as queue:
@@ -110,6 +112,7 @@ def test_alembic_of_an_application_works_in_such_a_path(tmp_path):
     engine.dispose()
 
 
+@pytest.mark.postgresql
 def test_async_store_works_in_the_default_event_loop(url):
     async def main():
         async with AsyncLocalQueueRepository.open(url.set(drivername="postgresql")) as queue:
@@ -196,6 +199,7 @@ def count_up(ready, directory):
                 time.sleep(0)
 
 
+@pytest.mark.slow
 def test_processes_that_write_to_one_file_lose_no_write(tmp_path):
     with LocalKvRepository.open(tmp_path) as kv, children(*[(count_up, tmp_path)] * 3) as writers:
         for writer in writers:
@@ -212,6 +216,7 @@ def wait_first_in_line(ready, path):
     ready()
 
 
+@pytest.mark.slow
 def test_writer_lets_a_waiting_process_go_first(tmp_path):
     LocalKvRepository.open(tmp_path).close()
     path = str(tmp_path / "localkv.sqlite")

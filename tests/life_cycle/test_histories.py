@@ -13,8 +13,11 @@ import pytest
 from qstore.tasks.running.waking import Waker
 from tests.life_cycle.database import open_database
 from tests.life_cycle.history import History, Sweep
-from tests.support.marks import POSTGRESQL, on_postgresql
+from tests.support.marks import POSTGRESQL, exhaustive, on_postgresql
 from tests.support.seeds import seeds_of
+
+pytestmark = pytest.mark.slow
+
 
 SHORT, LONG = 30, 80
 """The number of operations."""
@@ -42,6 +45,7 @@ def test_workers_on_sqlite_agree_with_the_model(play, kind, seeds):
     play(kind, seeds, SHORT)
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize(("kind", "seeds"), [("postgresql", range(10, 11)), ("async postgresql", range(11, 12))])
 def test_workers_on_postgresql_agree_with_the_model(play, kind, seeds):
     play(kind, seeds, SHORT)
@@ -81,10 +85,11 @@ def test_step_retries_and_undos_agree_with_the_model(play, runner):
     play("sqlite", range(2 * HISTORIES), SHORT, in_test=runner == "tasks.drain", features=features)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300 + 20 * HISTORIES)
 @pytest.mark.parametrize("runner", ["workers", "tasks.drain"])
-@pytest.mark.parametrize("kind", ["sqlite", "async sqlite", POSTGRESQL, on_postgresql("async postgresql")])
+@pytest.mark.parametrize(
+    "kind", ["sqlite", exhaustive("async sqlite"), exhaustive(POSTGRESQL), on_postgresql("async postgresql")]
+)
 def test_long_histories_agree_with_the_model(play, kind, runner):
     first = 1000 * (1 + KINDS.index(kind))
     play(kind, range(first, first + HISTORIES), LONG, in_test=runner == "tasks.drain")

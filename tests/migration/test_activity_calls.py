@@ -34,6 +34,7 @@ def test_each_table_but_signals_belongs_to_queues() -> None:
     assert [table.name for table in V1_1.tables if "queue" not in table.primary_key.columns] == ["signals"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_sql", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_autogenerate_proposes_it(empty_engine: Engine, tmp_path: Path, as_sql: bool) -> None:
     stores = mount(metadata := MetaData(), stores=["transport", "localqueue", "activity"])

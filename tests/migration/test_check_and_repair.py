@@ -36,6 +36,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("store", "wrong"), [(store, wrong) for store in WITH_SIDE_TABLES for wrong in DAMAGE[store]])
 def test_check_finds_a_wrong_side_table_and_repair_rebuilds_it(tmp_path: Path, store: str, wrong: str) -> None:
     path = filled(tmp_path / f"{store}.sqlite", store)
@@ -64,6 +65,7 @@ def test_check_counts_the_groups_that_differ(tmp_path: Path) -> None:
     assert " 3 groups" in sentence
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("naming", [NATIVE, MOUNTED], ids=["native", "mounted"])
 @pytest.mark.parametrize(
     ("store", "kind", "part"),

@@ -33,6 +33,7 @@ def tables(engine):
     return set(inspect(engine).get_table_names()) - {"alembic_version"}
 
 
+@pytest.mark.slow
 def test_strict_refuses_what_is_otherwise_a_warning(stores, empty_engine, tmp_path, caplog):
     cases = [
         ("'localqueue.v1', prefix='qstore_mail_'", "no localqueue with the prefix 'qstore_mail_'"),

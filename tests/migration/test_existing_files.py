@@ -58,6 +58,7 @@ def stamped_revisions(path: Path) -> list[str]:
         ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", UPGRADING)
 @pytest.mark.parametrize("journal_mode", ["delete", "wal"])
 @pytest.mark.parametrize("store", STORES)
@@ -72,6 +73,7 @@ def test_file_of_reference_implementation_is_upgraded_with_all_rows(
     assert schema(path) == schema(make_complete(tmp_path / "complete", store))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", UPGRADING)
 @pytest.mark.parametrize("store", STORES)
 def test_committed_rows_in_the_wal_of_a_crashed_process_are_kept(tmp_path: Path, store: str, way: str) -> None:
@@ -197,6 +199,7 @@ def test_stamp_completes_the_file_of_another_program(tmp_path: Path, store: str)
     assert schema(path) == schema(make_complete(tmp_path / "complete", store))
 
 
+@pytest.mark.slow
 def test_second_upgrade_changes_nothing(tmp_path: Path) -> None:
     path = make(tmp_path / "localkv.sqlite", "localkv", filled=True)
     open_store(path, "localkv").close()

@@ -168,6 +168,7 @@ def test_the_revisions_run_as_a_branch_of_the_application(tmp_path: Path, empty_
         command.downgrade(config, "base")
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize("way", ["function", "command"])
 def test_tables_without_a_prefix_on_a_server_are_renamed(
     url: URL, engine: Engine, upgraded_schema: Schema, way: str
@@ -188,6 +189,7 @@ def test_tables_without_a_prefix_on_a_server_are_renamed(
     assert catalog(url) == upgraded_schema
 
 
+@pytest.mark.postgresql
 def test_doctor_finds_a_store_that_the_second_release_has_hidden(url: URL, engine: Engine) -> None:
     migrate.upgrade(engine, naming=NATIVE, stores=["localkv"])
     execute(url, migrate.sql("postgresql", stores=["localkv"]).replace("qstore_alembic", "other"))
@@ -195,6 +197,7 @@ def test_doctor_finds_a_store_that_the_second_release_has_hidden(url: URL, engin
     assert "older store" in {finding.kind for finding in qstore.doctor(engine)}
 
 
+@pytest.mark.postgresql
 def test_no_empty_store_is_created_where_a_schema_translate_map_was_ignored(url: URL, engine: Engine) -> None:
     migrate.upgrade(engine, stores=["localkv"])
     execute(url, "CREATE SCHEMA tenant; ALTER TABLE qstore_alembic_version SET SCHEMA tenant")
@@ -203,6 +206,7 @@ def test_no_empty_store_is_created_where_a_schema_translate_map_was_ignored(url:
     assert tables(url, "tenant") == {"qstore_alembic_version"}
 
 
+@pytest.mark.postgresql
 def test_open_needs_no_privilege_to_create_tables(url: URL, engine: Engine) -> None:
     mount(metadata := MetaData(), stores="localkv")
     metadata.create_all(engine)

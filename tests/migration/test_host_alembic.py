@@ -16,6 +16,9 @@ from tests.support.file_state import opened, table_names
 from tests.support.opening import host_engine
 from tests.support.reference_files import NEWEST
 
+pytestmark = pytest.mark.slow
+
+
 ENV = """
 from alembic import context
 from sqlalchemy import create_engine

@@ -14,6 +14,9 @@ import pytest
 from qstore.formats import FORMATS
 from tests.support.host_project import NAMING, HostProject
 
+pytestmark = pytest.mark.slow
+
+
 VERSION = "qstore_alembic_version"
 OURS = {
     NAMING.name(store, table)

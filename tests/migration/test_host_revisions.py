@@ -73,6 +73,8 @@ def other_engine(empty_engine: Engine, tmp_path: Path) -> Iterator[Engine]:
         yield engine
 
 
+@pytest.mark.slow
+@pytest.mark.postgresql
 def test_a_revision_has_one_operation_for_the_stores_and_runs_on_both_databases(
     tmp_path: Path, empty_engine: Engine, other_engine: Engine
 ) -> None:
@@ -89,6 +91,7 @@ def test_a_revision_has_one_operation_for_the_stores_and_runs_on_both_databases(
         assert tables(engine) == {"alembic_version"}
 
 
+@pytest.mark.postgresql
 def test_the_script_of_a_revision_creates_and_drops_complete_stores(
     tmp_path: Path, empty_engine: Engine, other_engine: Engine
 ) -> None:

@@ -7,6 +7,7 @@ from qstore import Event, migrate, mount
 from tests.support.marks import MYSQL, POSTGRESQL
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.parametrize("empty_engine", ["sqlite", POSTGRESQL, MYSQL], indirect=True),
     pytest.mark.parametrize("store", ["transport", "localqueue"]),
 ]

@@ -11,6 +11,9 @@ import pytest
 from tests.support.opening import REPOSITORIES, open_store
 from tests.support.systems import IS_WINE
 
+pytestmark = pytest.mark.slow
+
+
 FORBIDDEN = {
     *("alembic", "mako", "asyncio", "aiosqlite", "psycopg", "psycopg2", "asyncpg", "turso", "pyturso"),
     "sqlalchemy.dialects.postgresql",

@@ -83,6 +83,7 @@ def test_incomplete_store_is_refused_with_create_false_and_not_changed(
     assert refused.value.found == "no complete store"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", MAKING)
 @pytest.mark.parametrize("crashed", [False, True], ids=["closed", "crashed"])
 @pytest.mark.parametrize(("store", "count"), INCOMPLETE)
@@ -171,6 +172,7 @@ def test_store_that_was_stamped_before_its_tables_existed_is_completed(tmp_path:
         assert kv.put("k", b"v")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", MAKING)
 @pytest.mark.parametrize(
     ("store", "lost"),

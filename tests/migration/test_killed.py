@@ -15,6 +15,7 @@ from sqlalchemy import Engine, event
 from qstore import migrate
 from tests.support.backends import MOUNTED
 from tests.support.file_state import dump, schema, table_names
+from tests.support.marks import exhaustive
 from tests.support.opening import host_engine, open_store, qstore_engine
 from tests.support.processes import CONTEXT
 from tests.support.reference_files import STORES, make, make_complete, rows, run, statements
@@ -97,7 +98,9 @@ def _kill_at_every_write(operation: Operation, path: str, store: str, at: str, a
     answer.put(dies_at - 1 if os.WEXITSTATUS(status) == 0 else -1)
 
 
-@pytest.mark.parametrize(("operation", "at"), [(upgrades, "before_cursor_execute"), (opens, "after_cursor_execute")])
+@pytest.mark.parametrize(
+    ("operation", "at"), [exhaustive(pytest.param(upgrades, "before_cursor_execute")), (opens, "after_cursor_execute")]
+)
 @pytest.mark.parametrize("store", STORES)
 def test_native_store_is_complete_or_absent_after_its_creation_was_killed(
     tmp_path: Path, store: str, operation: Operation, at: str

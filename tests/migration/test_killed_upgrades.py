@@ -16,6 +16,7 @@ from tests.migration import first_release
 from tests.migration.first_release import QUEUES
 from tests.support.backends import MOUNTED
 from tests.support.host_revisions import Revisions
+from tests.support.marks import exhaustive
 from tests.support.processes import CONTEXT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -68,8 +69,8 @@ def kill_at_each_change(way: Callable[[Engine, Path], None], url: str, directory
     [
         (upgrade, MOUNTED, QUEUES),
         (revision, MOUNTED, QUEUES),
-        (create_all, MOUNTED, ("transport",)),
-        (without_naming, NATIVE, ("transport",)),
+        exhaustive(pytest.param(create_all, MOUNTED, ("transport",))),
+        exhaustive(pytest.param(without_naming, NATIVE, ("transport",))),
     ],
     ids=["upgrade", "revision", "create_all", "without naming"],
 )

@@ -97,12 +97,14 @@ def assert_commands_convert(place: object) -> None:
     assert qstore_migrate("downgrade", place, "--to", V1) == [f"converted the localkv from {V2} to {V1}", V1]
 
 
+@pytest.mark.slow
 def test_commands_convert_a_file_and_a_directory(tmp_path: Path) -> None:
     assert_commands_convert(file_of_another_program(tmp_path, V1))
     assert_commands_convert(tmp_path)
     assert qstore_migrate("upgrade", f"{tmp_path}/new/", "--to", V2) == [f"created the localkv as {V2}", V2]
 
 
+@pytest.mark.slow
 def test_commands_convert_the_database_of_an_application(empty_engine: Engine) -> None:
     mount(metadata := MetaData())
     metadata.create_all(empty_engine)
@@ -115,6 +117,7 @@ def test_commands_convert_the_database_of_an_application(empty_engine: Engine) -
     assert_commands_convert(place)
 
 
+@pytest.mark.slow
 def test_alembic_in_a_clone_runs_the_revision_only_by_its_name(tmp_path: Path) -> None:
     def alembic(name: str, *arguments: str) -> str:
         said = io.StringIO()

@@ -114,6 +114,7 @@ def test_a_script_changes_no_row_if_an_application_depends_on_them(
     assert rows(on_sqlite) == before
 
 
+@pytest.mark.postgresql
 def test_an_older_snapshot_on_postgresql_still_sees_the_keys(engine: Engine) -> None:
     migrate.upgrade(engine, stores=["localkv"])
     before = fill(engine)

@@ -26,6 +26,7 @@ def tables(engine: Engine) -> set[str]:
     return set(inspect(engine).get_table_names())
 
 
+@pytest.mark.slow
 def test_a_new_name_is_one_line_in_the_next_revision(tmp_path: Path, empty_engine: Engine) -> None:
     metadata = MetaData()
     stores = mount(metadata, queues=["mails"])

@@ -14,6 +14,9 @@ from tests.support.databases import empty_database
 from tests.support.host_revisions import Revisions
 from tests.support.postgres_schema import Schema, catalog, execute
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
+
 VERSION_TABLES = ("alembic_version", "qstore_alembic_version")
 
 

@@ -15,6 +15,8 @@ from tests.support import postgres
 from tests.support.backends import MOUNTED
 from tests.support.postgres_schema import ALL, Schema, catalog, engine_on, execute, tables
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
 
 def works(engine: Engine, value: bytes, **mounting: Any) -> None:
     """Use each store of this mount. Its statements must not find messages of other mounts."""

@@ -13,6 +13,8 @@ from qstore import Event, FormatError, MountedStores, TransportRepository, migra
 from tests.support.backends import MOUNTED
 from tests.support.postgres_schema import ALL, BARE, Schema, catalog, execute
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
 
 def fill(stores: MountedStores, engine: Engine) -> None:
     """Write a leased, a delayed and a free message to the transport, a key, and a received message to the queue."""

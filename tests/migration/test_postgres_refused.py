@@ -11,6 +11,9 @@ from qstore import FormatError, TransportRepository, migrate
 from tests.support.backends import MOUNTED
 from tests.support.postgres_schema import BARE, catalog, execute, tables
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
+
 FOREIGN = {
     "other columns": ("CREATE TABLE qstore_localkv_kv (key TEXT PRIMARY KEY, data BYTEA)", "data"),
     "one column more": (BARE["localkv"].replace("expires_at BIGINT", "expires_at BIGINT, owner TEXT"), "owner"),

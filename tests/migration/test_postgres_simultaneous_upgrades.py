@@ -18,6 +18,9 @@ from tests.support import postgres
 from tests.support.backends import MOUNTED
 from tests.support.postgres_schema import Schema, catalog, engine_on, execute, tables
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
+
 LEVELS = ("read committed", "repeatable read", "serializable")
 
 
@@ -69,7 +72,6 @@ def _shown(url: URL) -> str:
     return url.render_as_string(hide_password=False)
 
 
-@pytest.mark.slow  # starts six processes in each round
 @pytest.mark.parametrize("level", LEVELS)
 def test_six_processes_can_upgrade_an_empty_database_at_once(
     processes: SimultaneousProcesses, upgraded_schema: Schema, level: str

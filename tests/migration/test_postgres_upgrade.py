@@ -18,6 +18,9 @@ from tests.support import postgres
 from tests.support.backends import MOUNTED
 from tests.support.postgres_schema import ALL, Schema, catalog, engine_on, execute, tables
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
+
 DRIVERS = ("psycopg", "asyncpg")
 
 
@@ -76,7 +79,6 @@ async def _all_async(bind: Any, commit: Callable[[], Awaitable[None]]) -> None:
     await commit()
 
 
-@pytest.mark.slow  # runs every migration function with two drivers
 @pytest.mark.parametrize("driver", DRIVERS)
 @pytest.mark.parametrize("bound_to", ["engine", "connection", "session"])
 def test_migrations_can_be_awaited_with_both_drivers(

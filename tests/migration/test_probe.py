@@ -17,6 +17,9 @@ from qstore.backends.sqlite.probe import probe
 from tests.support.opening import host_engine
 from tests.support.situations import output_of
 
+pytestmark = pytest.mark.slow
+
+
 PUT_AND_CRASH = """
 import os, sqlite3, sys
 connection = sqlite3.connect(sys.argv[1], isolation_level=None)

@@ -56,6 +56,7 @@ def test_foreign_database_is_refused_and_not_changed(tmp_path: Path, name: str, 
         assert said in str(refused.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("state", ["crashed", "crashed, no -shm"])
 @pytest.mark.parametrize("name", SOME)
@@ -70,6 +71,7 @@ def test_foreign_database_with_the_wal_of_a_crashed_process_is_refused_and_not_c
     assert foreign.found in refused.value.found
 
 
+@pytest.mark.slow
 def test_the_trap_is_real_reading_with_plain_sqlite_changes_the_files_of_a_crashed_process(tmp_path: Path) -> None:
     """When the connection is closed, SQLite copies the WAL into the database."""
     path = in_state(tmp_path / "localkv.sqlite", FOREIGN["a later format"], "crashed")
@@ -78,6 +80,7 @@ def test_the_trap_is_real_reading_with_plain_sqlite_changes_the_files_of_a_crash
     assert bytes_of(tmp_path) != before
 
 
+@pytest.mark.slow
 def test_foreign_database_with_an_interrupted_commit_is_refused_and_keeps_committed_rows(
     tmp_path: Path,
 ) -> None:

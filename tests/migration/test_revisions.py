@@ -176,6 +176,8 @@ def test_open_and_the_script_create_a_new_table(empty_engine: Engine, next_relea
     assert NOTES in migrate.sql(empty_engine.name, naming=MOUNTED)
 
 
+@pytest.mark.slow
+@pytest.mark.postgresql
 def test_a_role_that_may_not_create_a_new_table_goes_on_working(
     url: URL, engine: Engine, metadata: MetaData, next_release: NextRelease
 ) -> None:

@@ -17,6 +17,9 @@ from tests.support.file_state import opened, schema
 from tests.support.opening import REPOSITORIES, host_engine, open_store, qstore_engine
 from tests.support.reference_files import FILLING, IN_FILE, STORES, make, make_complete, rows
 
+pytestmark = pytest.mark.slow
+
+
 ROUNDS = 2
 
 

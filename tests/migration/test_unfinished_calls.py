@@ -12,6 +12,9 @@ from qstore import InvalidInput, Limit, Reject, Tasks, migrate, mount, steps
 from tests.migration.outputs import warnings
 from tests.support.host_revisions import Revisions, run_script
 
+pytestmark = pytest.mark.slow
+
+
 DAY = 86_400
 OPERATIONS = ["downgrade_qstore", "drop_qstore"]
 

@@ -9,6 +9,9 @@ from tests.open_transactions.application import QUEUES, Application, until
 from tests.open_transactions.states import succeed
 from tests.support.databases import empty_database
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
+
 NEIGHBOURS = ("before", "unrelated")
 """Their keys sort before and after `touched`."""
 
@@ -58,9 +61,13 @@ CHANGES = {
 }
 """The writes of a transaction, and the version of the ticks after its commit. None: there are no more ticks."""
 
-QUICK = ("group_then_schedule", "sync", "commit")
+IN_CI = {
+    ("group_then_schedule", "sync", "commit"),
+    ("unschedule", "async", "rollback"),
+    ("pause_in_code", "async", "commit"),
+}
 CASES = [
-    pytest.param(*case, marks=() if case == QUICK else pytest.mark.slow)
+    pytest.param(*case, marks=() if case in IN_CI else pytest.mark.exhaustive)
     for case in product(CHANGES, ["sync", "async"], ["commit", "rollback"])
 ]
 
@@ -81,6 +88,7 @@ def touched_calls(app):
     return {call.ref for each in searches for call in app.tasks.find(app.engine, arguments=each)}
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(("name", "kind", "ending"), CASES)
 def test_an_open_transaction_holds_back_only_the_schedules_that_it_has_touched(app, name, ending):
     (writes, version), tasks = CHANGES[name], [app.tasks[f"{queue}_atomic"] for queue in QUEUES]

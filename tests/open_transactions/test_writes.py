@@ -13,10 +13,20 @@ from tests.open_transactions.states import RESTING, STATES, WITH_UNDO, has_start
 from tests.open_transactions.writes import WRITES, Write
 from tests.support.databases import empty_database
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
+
 CALLS_IN_EACH_STATE = 2
-QUICK = ("cancel", "sync", "rollback")
+IN_CI = {
+    ("cancel", "sync", "rollback"),
+    ("retry", "async", "commit"),
+    ("signal", "sync", "commit"),
+    ("replace", "async", "rollback"),
+    ("ack", "sync", "rollback"),
+    ("localkv", "async", "commit"),
+}
 CASES = [
-    pytest.param(*case, marks=() if case == QUICK else pytest.mark.slow)
+    pytest.param(*case, marks=() if case in IN_CI else pytest.mark.exhaustive)
     for case in product(WRITES, ["sync", "async"], ["commit", "rollback"])
 ]
 

@@ -10,7 +10,7 @@ from qstore.localqueue import postgresql
 from qstore.localqueue.postgresql_statements import MAX_RELEASED
 from tests.support.backends import MOUNTED
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
 def test_receive_does_not_wait_until_all_due_messages_are_ready(engine, server_clock, monkeypatch):

@@ -20,6 +20,7 @@ from qstore.transport import postgresql_tidy as tidy
 from tests.plans.postgres_plans import described, explained, nodes, prepare
 from tests.support import postgres
 from tests.support.backends import MOUNTED
+from tests.support.marks import exhaustive_except
 
 pytestmark = pytest.mark.slow
 
@@ -140,7 +141,7 @@ CACHED = ["with empty tables", "with 50 rows", "after a vacuum of emptied tables
 """When the server made the plans."""
 
 
-@pytest.fixture(scope="module", params=CACHED)
+@pytest.fixture(scope="module", params=exhaustive_except(["with empty tables", "with all rows"], CACHED))
 def filled(request: pytest.FixtureRequest) -> Iterator[psycopg.Connection[Any]]:
     """Fill all stores with 100,000 available rows, and 100,000 unavailable rows before them.
 
@@ -202,6 +203,7 @@ def too_much(plan: dict[str, Any]) -> list[str]:
     ]
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize("name", HOT)
 def test_frequent_statement_reads_and_sorts_few_rows(filled: psycopg.Connection[Any], name: str) -> None:
     assert too_much(explained_hot(filled, name)) == []

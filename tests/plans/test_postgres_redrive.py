@@ -11,7 +11,7 @@ from tests.plans.postgres_plans import described, explained, nodes, prepare
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
 DEAD = 2000

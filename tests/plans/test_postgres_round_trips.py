@@ -22,7 +22,7 @@ from tests.support.awaiting import EventLoop
 from tests.support.backends import MOUNTED
 from tests.support.proxy import Proxy, start_proxy
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
 Stores = tuple[Engine, Any, Any, Any]

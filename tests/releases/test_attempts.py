@@ -17,7 +17,7 @@ from sqlalchemy import Engine
 from tests.releases.attempts.scenarios import SCENARIOS
 from tests.releases.versions import RELEASES, run_with
 from tests.support.databases import empty_database
-from tests.support.marks import POSTGRESQL
+from tests.support.marks import POSTGRESQL, exhaustive
 
 pytestmark = pytest.mark.slow
 
@@ -36,7 +36,7 @@ def differences(before: Traces, now: Traces) -> Iterator[str]:
         yield from unified_diff(lines, now[name], f"release: {name}", f"checkout: {name}", lineterm="")
 
 
-@pytest.mark.parametrize("set_up", ["hooks", "plain"])
+@pytest.mark.parametrize("set_up", ["hooks", exhaustive("plain")])
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("dialect", ["sqlite", POSTGRESQL])
 @pytest.mark.parametrize("release", RELEASES[-1:], indirect=True)

@@ -16,6 +16,7 @@ from sqlalchemy import Engine, MetaData, text
 from qstore import LocalQueueRepository, Tasks, migrate
 from tests.releases.versions import ROOT, lay_out, need_commit, unpack
 from tests.support.host_revisions import Revisions
+from tests.support.marks import exhaustive
 
 RELEASE = "96f4214"
 
@@ -47,7 +48,7 @@ def running(site: Path, cwd: Path, *arguments: str) -> Iterator[Callable[[], Non
     assert process.returncode == 0
 
 
-@pytest.mark.parametrize("way", ["opened", "mounted"])
+@pytest.mark.parametrize("way", [exhaustive("opened"), "mounted"])
 def test_a_worker_goes_on_and_records_its_attempts(way: str, site: Path, empty_engine: Engine, tmp_path: Path) -> None:
     url = empty_engine.url.render_as_string(hide_password=False)
     is_file = way == "opened" and empty_engine.name == "sqlite"

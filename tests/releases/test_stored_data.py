@@ -11,8 +11,9 @@ import pytest
 from tests.releases.stored.ways import FIRST_STORED_BY, WAYS
 from tests.releases.versions import RELEASES, run_with
 from tests.support import postgres
+from tests.support.marks import exhaustive_except
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.postgresql, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @pytest.fixture
@@ -24,7 +25,9 @@ def server(tmp_path: Path) -> Iterator[str]:
             connection.execute(f"DROP DATABASE IF EXISTS {directory.name} WITH (FORCE)".encode())
 
 
-@pytest.mark.parametrize("part", dict.fromkeys(way.part for way in WAYS))
+@pytest.mark.parametrize(
+    "part", exhaustive_except(["files", "postgresql calls", "sqlite pauses"], dict.fromkeys(way.part for way in WAYS))
+)
 def test_stores_of_a_release_keep_their_rows_and_work(
     release: str, release_site: Path, checkout_site: Path, part: str, server: str, tmp_path: Path
 ) -> None:

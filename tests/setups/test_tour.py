@@ -18,11 +18,18 @@ from tests.setups.tour import FEATURES
 
 SETUPS = [*databases.SETUPS, *sessions.SETUPS]
 
-QUICK = (databases.Schema, databases.Aiosqlite)
-"""The set-ups of a plain `pytest`: a sync one on PostgreSQL, and an async one on SQLite."""
+IN_CI = (databases.SchemaTranslateMap, databases.Asyncpg, databases.Serializable, databases.PgBouncer, sessions.Scoped)
+
+
+def marks_of(setup, database):
+    if database == "postgresql":
+        yield pytest.mark.postgresql
+    if setup is not databases.Aiosqlite:
+        yield pytest.mark.slow if setup in IN_CI else pytest.mark.exhaustive
+
 
 CASES = [
-    pytest.param(setup, database, id=f"{setup.__name__}-{database}", marks=() if setup in QUICK else pytest.mark.slow)
+    pytest.param(setup, database, id=f"{setup.__name__}-{database}", marks=list(marks_of(setup, database)))
     for setup in SETUPS
     for database in setup.databases
 ]

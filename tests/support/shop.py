@@ -19,7 +19,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 
 from qstore import AsyncWorker, Event, Worker, migrate, mount, open_async_engine, open_engine
 from tests.support import postgres
-from tests.support.marks import on_postgresql
+from tests.support.marks import exhaustive, on_postgresql
 from tests.support.situations import host_engine, recipe_engine
 
 __all__ = ["EMPTIED", "STORES", "Effect", "Shop", "also_on_server", "id_of", "join_handlers", "shop_on"]
@@ -244,9 +244,10 @@ def shop_on(database: str, directory: Path, store: str, *, awaited: bool = False
 
 def cases_of_file_shop(server: str) -> list[Any]:
     """`server`: `EMPTIED`, or "postgresql" for a test that changes the tables."""
-    on_file = [("open_engine", store, kind) for store in ("transport", "localqueue") for kind in ("threads", "tasks")]
+    on_file = [("open_engine", "transport", "threads"), ("open_engine", "localqueue", "tasks")]
     on_server = [(server, "transport", "tasks"), (server, "localqueue", "threads")]
     return [
         *(pytest.param(case, id="-".join(case[1:])) for case in on_file),
+        *(exhaustive(pytest.param(("open_engine", *case[1:]), id="-".join(case[1:]))) for case in on_server),
         *(on_postgresql(pytest.param(case, id="-".join(["postgresql", *case[1:]]))) for case in on_server),
     ]

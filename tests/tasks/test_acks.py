@@ -14,6 +14,8 @@ from qstore.worker.store.queue import Queue
 from tests.support.application import BOTH_KINDS, Note
 from tests.support.conditions import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def batches(monkeypatch):

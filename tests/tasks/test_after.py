@@ -14,6 +14,7 @@ from tests.support.application import Note, no_statements, notes_in
 from tests.support.conditions import wait_until
 
 
+@pytest.mark.slow
 def test_a_call_starts_after_those_of_all_queues_and_sees_their_rows(each_app):
     app, write = each_app, each_app.writer()
 
@@ -50,6 +51,7 @@ def test_after_takes_a_single_call_or_ref(app):
     assert (app.drain(), app.calls) == (3, [1, 2, 3])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["cancel", "expire", "delete", "purge"])
 def test_a_call_that_has_gone_holds_back_nothing(each_database, ending):
     app, record = each_database, each_database.recorder()
@@ -67,6 +69,7 @@ def test_a_call_that_has_gone_holds_back_nothing(each_database, ending):
     assert (app.drain(), app.calls) == (1, ["second"])
 
 
+@pytest.mark.slow
 def test_an_empty_list_old_calls_and_the_call_itself_hold_back_nothing(each_database):
     app, record = each_database, each_database.recorder()
     old = record.send(app.engine, 0)
@@ -104,6 +107,7 @@ def test_the_delay_and_the_deadline_of_a_waiting_call_hold(each_database):
     assert (app.calls, app.tasks.status(app.engine, expiring).state) == (["quick", "delayed"], "expired")
 
 
+@pytest.mark.slow
 def test_a_retry_ends_the_delay_of_a_call_whose_dependencies_have_ended(each_app):
     app, record = each_app, each_app.recorder()
     record.options(after=record.send(app.engine, "first"), delay=3600).send(app.engine, "second")
@@ -145,6 +149,7 @@ def test_the_list_goes_with_its_call(each_database, removal):
     assert app.rows_of_waiting() == {}
 
 
+@pytest.mark.slow
 def test_a_long_list_is_read_in_parts(each_database):
     app, record = each_database, each_database.recorder()
     first = record.options(queue="reports", delay=60).send(app.engine, "first")
@@ -204,6 +209,7 @@ def test_a_second_waker_that_comes_late_does_not_keep_the_row_of_a_woken_call(on
     assert (app.calls, app.rows_of_waiting()) == (["second"], {})
 
 
+@pytest.mark.timing
 def test_the_queues_of_a_draining_worker_poll_for_parked_calls_in_turn(app, monkeypatch):
     """On PostgreSQL, polls that overlap can all skip a call, so that `drain` ends without it."""
     polling, counts = [], set()

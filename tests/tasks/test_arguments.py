@@ -17,6 +17,9 @@ from qstore import InvalidInput
 from tests.support.application import BOTH_KINDS, Application, Note, new_base, no_statements
 from tests.tasks.defining import task_of
 
+pytestmark = pytest.mark.slow
+
+
 BERLIN = ZoneInfo("Europe/Berlin")
 
 

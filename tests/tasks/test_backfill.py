@@ -1,9 +1,12 @@
 """The manual's recipe for backfills, on a model that `tasks.on` watches."""
 
+import pytest
 from sqlalchemy import insert, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 import qstore
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_retried_backfill_changes_and_announces_each_row_once(empty_engine):

@@ -5,12 +5,15 @@ import sqlite3
 import threading
 from contextlib import closing
 
+import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import qstore
 from qstore.worker.store.consumer import Consumer
 from tests.support.application import only_sqlite
 from tests.support.conditions import wait_until
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_hanging_queue_does_not_keep_a_drain_from_waking_calls(app, time_out):

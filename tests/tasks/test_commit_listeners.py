@@ -14,6 +14,8 @@ import qstore
 from qstore import steps
 from tests.setups.application import done, entered
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize("runner", ["worker", "drain"])

@@ -46,6 +46,7 @@ def test_each_send_moves_the_call_which_keeps_its_ref(each_app: Application) -> 
     assert app.stored_keys() == []
 
 
+@pytest.mark.slow
 def test_a_call_moves_to_at_most_max_delay_after_its_first_send(each_app: Application) -> None:
     app, record = each_app, each_app.recorder()
     for number in range(3):
@@ -75,6 +76,7 @@ def test_a_due_call_stays_due(each_app: Application, age: int) -> None:
     assert app.calls == ["new"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("late", "state"), [(4, "succeeded"), (6, "expired")])
 def test_the_deadline_moves_with_the_call(each_app: Application, late: int, state: str) -> None:
     app, record = each_app, each_app.recorder(expires=5)
@@ -122,6 +124,7 @@ def test_a_call_in_an_ordered_queue_gives_way_to_a_delayed_one(each_database: Ap
     assert_runs_in(app, 10, "new")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_waiting", "first", "second", "due_in"),
     [

@@ -11,6 +11,9 @@ from sqlalchemy.orm import Session, scoped_session
 import qstore
 from tests.support.application import BOTH_KINDS, Application, Note
 
+pytestmark = pytest.mark.slow
+
+
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 
 
@@ -161,6 +164,7 @@ def test_retry_on_names_the_errors_that_get_another_attempt(app: Application, qu
     assert "ZeroDivisionError" in reason
 
 
+@pytest.mark.timing
 def test_the_timeout_of_a_task_replaces_that_of_the_worker_and_is_always_retried(app: Application) -> None:
     @app.task(timeout=1, retry_on=KeyError, retry_delay=0)
     async def hanging() -> None:

@@ -9,6 +9,9 @@ from sqlalchemy.orm import Session
 import qstore
 from tests.support.application import BOTH_KINDS, Application, Note
 
+pytestmark = pytest.mark.slow
+
+
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 A_FEW_SECONDS = 30
 

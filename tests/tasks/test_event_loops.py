@@ -12,6 +12,8 @@ import qstore
 from qstore import steps
 from tests.support.workflows import state_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
 def test_a_worker_runs_and_cancels_tasks_with_the_eager_task_factory(app, time_out):

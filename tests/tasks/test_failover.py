@@ -47,6 +47,7 @@ def application(metadata, effects, name):
     return tasks
 
 
+@pytest.mark.timing
 @pytest.mark.skipif(sys.platform != "linux", reason="it finds the processes of the server in /proc")
 @pytest.mark.parametrize("fault", ["crash", "freeze"])
 def test_queues_and_schedules_go_on_after_a_failover(fault):
@@ -107,6 +108,7 @@ def test_the_slow_statement_of_a_task_has_no_limit(on_server):
     assert (on_server.drain(), on_server.reasons()) == (1, [])
 
 
+@pytest.mark.timing
 @pytest.mark.usefixtures("impatient")
 def test_an_ack_in_a_session_and_a_schedule_end_their_silent_connections(on_server):
     """The server still has the sessions, as when a firewall drops them."""
@@ -140,6 +142,7 @@ def test_an_ack_in_a_session_and_a_schedule_end_their_silent_connections(on_serv
     assert on_server.notes() == ["written"]
 
 
+@pytest.mark.postgresql
 def test_the_listener_does_not_wait_for_a_silent_server_when_it_closes_its_connection(monkeypatch):
     """Otherwise it wakes no call ever again, and each message of a group waits for the end of a claim's wait."""
     monkeypatch.setattr(Listener, "linger", 2)

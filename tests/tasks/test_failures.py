@@ -12,6 +12,8 @@ from sqlalchemy.ext.asyncio import async_sessionmaker
 import qstore
 from tests.support.application import Application
 
+pytestmark = pytest.mark.slow
+
 
 def test_an_async_worker_frees_the_variables_of_a_failed_sync_task(
     app: Application, caplog: pytest.LogCaptureFixture

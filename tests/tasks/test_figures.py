@@ -13,6 +13,9 @@ from qstore.worker.delivery import Delivery
 from tests.support.application import BOTH_KINDS, message
 from tests.tasks.defining import steps_of
 
+pytestmark = pytest.mark.slow
+
+
 DAY = 86400
 
 

@@ -18,6 +18,9 @@ from tests.support.workflows import workflow
 from tests.tasks.defining import locked
 from tests.tasks.generated_workflows import ERRORS, Interpreter, Moment, Undisturbed, random_program
 
+pytestmark = pytest.mark.slow
+
+
 SEEDS = [seed_of(1)]
 PROGRAMS = 24
 DELAY = 60

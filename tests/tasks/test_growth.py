@@ -12,6 +12,9 @@ from qstore import steps
 from qstore.calls import origins
 from tests.support.application import message, only_sqlite
 
+pytestmark = pytest.mark.slow
+
+
 DAY = 86400
 
 

@@ -12,6 +12,8 @@ from tests.support.conditions import wait_until
 from tests.support.workflows import step_with, workflow
 from tests.tasks.running import reader
 
+pytestmark = pytest.mark.slow
+
 
 def waiting_for(event, *, is_async):
     def ask_bank(*_):

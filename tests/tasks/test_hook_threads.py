@@ -4,7 +4,11 @@ import asyncio
 import threading
 import time
 
+import pytest
+
 from tests.support.conditions import wait_until
+
+pytestmark = pytest.mark.slow
 
 
 class SlowHook:

@@ -148,6 +148,7 @@ def test_three_workers_send_each_tick_once_despite_a_kill_and_changes(empty_engi
     assert sorted(each.payload["data"]["value"] for each in queue.peek(limit=2 * total)) == list(range(total))
 
 
+@pytest.mark.timing
 def test_schedules_work_in_localkv_v2_and_in_a_schema(empty_engine):
     if schema := "Jobs" if empty_engine.name == "postgresql" else None:
         with empty_engine.begin() as connection:

@@ -14,6 +14,8 @@ from tests.support.application import message
 from tests.support.conditions import wait_until
 from tests.support.workflows import pass_sleeps, step_with, workflow
 
+pytestmark = pytest.mark.slow
+
 
 class Video:
     pass

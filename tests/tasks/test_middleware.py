@@ -181,6 +181,7 @@ def test_middleware_reaches_a_running_worker_and_suppresses_nothing(app):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 @pytest.mark.parametrize("cause", ["exception", "commit"])
 def test_on_failure_follows_each_stored_failure_with_the_variables_of_the_run(each_app, queue, cause):
@@ -240,6 +241,7 @@ def test_on_failure_follows_dead_letters_whose_task_has_not_run(each_app):
     assert sorted(tenants.failures) == [("", "Reject", True, None), ("record", "Reject", True, None)]
 
 
+@pytest.mark.slow
 def test_parking_postponing_cancelling_and_expiry_are_no_failures(each_app):
     app = each_app
     tenants = with_tenants(app)

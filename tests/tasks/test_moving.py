@@ -9,6 +9,8 @@ from qstore.transfer.one_queue import CALLS_STAY, SIGNALS_STAY
 from tests.support.application import Application
 from tests.support.filled_stores import shown
 
+pytestmark = pytest.mark.slow
+
 
 def define(app):
     @app.task(atomic=False, queue="reports")
@@ -38,7 +40,6 @@ def other(each_database, tmp_path):
     app.engine.dispose()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["copy", "export"])
 @pytest.mark.parametrize("is_back", [False, True])
 def test_parked_calls_steps_and_signals_move(each_database, other, how, is_back, tmp_path):

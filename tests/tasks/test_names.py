@@ -88,6 +88,7 @@ def test_the_nicknames_of_cron(app: Application) -> None:
         assert tick.isoformat() == f"{expected}:00:00+00:00"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("queue", ["default", "orders"])
 def test_a_filter_for_a_task_includes_its_former_names(each_database: Application, queue: str) -> None:
     app, new = each_database, each_database.next_release()

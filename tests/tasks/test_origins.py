@@ -12,6 +12,8 @@ from tests.support import postgres
 from tests.support.application import only_sqlite
 from tests.tasks.running import reader
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("in_test", [False, True])
 def test_each_way_to_send_is_known_after_both_calls_have_ended(each_app, in_test):

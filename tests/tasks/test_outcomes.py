@@ -9,7 +9,7 @@ import qstore
 from tests.support.application import BOTH_KINDS, message
 from tests.support.conditions import wait_until
 
-pytestmark = pytest.mark.parametrize("queue", BOTH_KINDS)
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("queue", BOTH_KINDS)]
 
 
 @pytest.fixture

@@ -7,6 +7,8 @@ from qstore.queues.internals import internals
 from tests.support.application import message
 from tests.support.workflows import failing, state_of, workflow
 
+pytestmark = pytest.mark.slow
+
 
 def orders(app, bind=None):
     return app.tasks.call_stores(bind or app.engine).queue("orders")

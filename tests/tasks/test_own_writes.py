@@ -15,6 +15,9 @@ from qstore.tasks.running.admission import Admission
 from tests.support.application import BOTH_KINDS, message
 from tests.support.conditions import wait_until
 
+pytestmark = pytest.mark.slow
+
+
 CONFLICT = text("DO $$ BEGIN RAISE 'conflict' USING errcode = '40001'; END $$")
 
 

@@ -158,6 +158,7 @@ def break_claims(monkeypatch: pytest.MonkeyPatch, name: str, error: Exception) -
 # Threads
 
 
+@pytest.mark.slow
 def test_all_queues_share_the_threads(app: Application, gate: Gate) -> None:
     for queue in QUEUES:
         gate.send(queue, 2)
@@ -169,6 +170,7 @@ def test_all_queues_share_the_threads(app: Application, gate: Gate) -> None:
         wait_until(lambda: states(app) == {"succeeded": 6})
 
 
+@pytest.mark.slow
 def test_a_queue_without_a_number_can_use_all_threads(app: Application, gate: Gate) -> None:
     with running(app, gate, total_concurrency=3) as worker:
         wait_until_idle(worker)
@@ -188,6 +190,7 @@ def test_the_concurrency_of_a_queue_reserves_threads_for_the_others(app: Applica
         gate.wait_for(3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["sync", "async"])
 def test_24_queues_and_8_shared_threads_need_at_most_20_threads(
     empty_engine: Engine, clock: Any, is_async: bool
@@ -245,6 +248,7 @@ def test_a_free_thread_takes_a_higher_call_that_was_sent_just_now(
     assert app.calls == ["reports", urgent] * 3
 
 
+@pytest.mark.slow
 def test_calls_that_were_claimed_in_advance_go_back(
     app: Application, gate: Gate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -321,6 +325,7 @@ def test_a_missing_table_of_a_low_queue_ends_the_start(app: Application, send: A
     assert app.calls == []
 
 
+@pytest.mark.slow
 def test_a_call_that_is_handled_alone_holds_up_no_other_queue(app: Application, gate: Gate, send: Any) -> None:
     """The suspect waits for the running call of its queue, and must not take the second thread meanwhile."""
     gate.task.send(app.engine, "suspect")
@@ -346,6 +351,7 @@ def test_a_call_that_is_handled_alone_holds_up_no_other_queue(app: Application, 
     assert max(call.attempts for call in app.tasks.find(app.engine)) == 3
 
 
+@pytest.mark.slow
 def test_calls_that_wait_for_a_limit_hold_no_thread(app: Application, send: Any) -> None:
     limited = Gate(app, limit=qstore.Limit(at_once=1))
     limited.send("orders", 3)
@@ -406,6 +412,7 @@ def test_a_worker_is_not_healthy_while_the_claims_of_one_queue_keep_failing(
         wait_until(lambda: shared.progress_at > now)
 
 
+@pytest.mark.slow
 def test_a_stop_leaves_no_call_in_flight(app: Application, gate: Gate, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("qstore.worker.dispatching.claiming.BATCH_TIME", 3)
     for queue in QUEUES:
@@ -416,6 +423,7 @@ def test_a_stop_leaves_no_call_in_flight(app: Application, gate: Gate, monkeypat
     assert states(app) == {"succeeded": len(gate.started), "queued": 12 - len(gate.started)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["cancel", "timeout"])
 def test_the_thread_of_a_call_that_was_ended_serves_the_next_queue(
     app: Application, send: Any, reason: str, monkeypatch: pytest.MonkeyPatch, time_out
@@ -440,6 +448,7 @@ def test_the_thread_of_a_call_that_was_ended_serves_the_next_queue(
     assert states(app) == {"cancelled" if reason == "cancel" else "dead": 1, "succeeded": 1}
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("limits", [{"total_concurrency": 2}, {"total_concurrency": 3, "concurrency": 1}])
 def test_the_worker_ends_if_all_threads_hang_or_all_of_one_queue(
     app: Application, limits: dict[str, Any], monkeypatch: pytest.MonkeyPatch
@@ -491,6 +500,7 @@ def test_a_claim_costs_one_look_and_none_in_the_empty_queues(
     assert statements[:10] == ["look", "orders", "default", "reports", *["look", "reports"] * 3]
 
 
+@pytest.mark.timing
 def test_free_threads_do_not_poll(app: Application, statements: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("qstore.worker.dispatching.dispatcher.PAUSED_INTERVAL", 0.001)
     monkeypatch.setattr("qstore.worker.store.consumer.LONGEST_UNWATCHED", 3600)

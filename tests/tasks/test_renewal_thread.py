@@ -10,7 +10,10 @@ from qstore.worker.loop import WorkerLoop
 from tests.support.application import BOTH_KINDS, Note, message
 from tests.support.conditions import wait_until
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.timing
 def test_a_callback_that_hangs_after_a_timeout_delays_no_other_timeout(app):
     both_have_failed, passed = threading.Barrier(2, timeout=20), []
 

@@ -14,6 +14,8 @@ import qstore
 from tests.support.application import BOTH_KINDS, Note, message
 from tests.support.conditions import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 class File(BaseModel):
     name: str
@@ -88,6 +90,7 @@ def test_no_result_names_its_cause(app):
             task.result(app.engine, call)
 
 
+@pytest.mark.timing
 def test_result_waits_without_a_connection(each_app):
     go, looks = threading.Event(), []
 

@@ -8,6 +8,8 @@ from tests.support.conditions import wait_until
 from tests.tasks.defining import HOURLY, blocking, sleeper, workflow
 from tests.tasks.running import drain_after, waits_for
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 def test_a_call_goes_on_ahead_of_those_that_wait_for_the_rate_and_uses_none_of_it(each_app, queue):

@@ -24,6 +24,7 @@ def app(each_app):
     return each_app
 
 
+@pytest.mark.slow
 def test_a_worker_sends_the_tick_of_a_new_schedule_and_no_drain_does(app):
     record = Bound(app, app.recorder())
     status = record.schedule("a", cron="0 9 * * *", timezone="Europe/Berlin", arguments={"value": None})
@@ -163,6 +164,8 @@ def test_schedules_are_found_and_removed_by_task_and_prefix(app, monkeypatch):
     assert (found(), len(app.stored_keys())) == (ids[3::3], 6)
 
 
+@pytest.mark.timing
+@pytest.mark.slow
 def test_the_mapped_class_has_the_fields_of_the_status_and_joins(app):
     record, schedule, call = app.recorder(name="a:%3A"), app.tasks.Schedule, app.tasks.Call
     app.tasks.localkv(app.engine).put("binary", b"\xff")
@@ -273,6 +276,7 @@ def test_the_schedules_of_an_unknown_task_stay_due_and_former_names_count(app):
     assert app.stored_keys() == ["qstore:scheduled:renamed:a"]
 
 
+@pytest.mark.slow
 def test_arguments_that_no_longer_fit_are_sent(app):
     app.recorder(queue="orders", group="value").schedule(app.engine, "a", every=60, arguments={"value": 7})
     (second := app.next_release()).task(name="record", queue="orders", group="user")(lambda user: user)

@@ -10,6 +10,8 @@ from sqlalchemy.orm import scoped_session
 from qstore.worker.sessions.scoped import LOST_CHANGES
 from tests.support.application import Note
 
+pytestmark = pytest.mark.slow
+
 
 def call_service():
     raise ConnectionError("no answer")

@@ -94,6 +94,7 @@ def test_a_call_that_replace_moves_goes_to_the_end_of_its_new_group(each_app: Ap
     assert each_app.calls == ["first", "second"]
 
 
+@pytest.mark.slow
 def test_the_options_apply_at_the_commit(each_app: Application) -> None:
     app = each_app
     record = app.recorder()
@@ -270,6 +271,7 @@ def test_a_task_that_only_sends_is_committed(each_app: Application) -> None:
     assert app.calls == ["sent"]
 
 
+@pytest.mark.slow
 def test_sent_and_drain_see_the_calls_without_a_commit(each_database: Application) -> None:
     app = each_database
     record = app.recorder()

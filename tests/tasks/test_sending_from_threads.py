@@ -9,6 +9,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 import qstore
 from tests.support.application import Application
 
+pytestmark = pytest.mark.slow
+
 
 def run_in_worker(app: Application, work: Any) -> Any:
     """Return the result of `work(engine)` in a sync task."""

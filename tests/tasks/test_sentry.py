@@ -147,6 +147,7 @@ def test_a_retry_is_reported_only_as_a_dead_letter_and_a_sleep_is_no_failure(eac
     assert [has_failed for _, has_failed in sentry.spans("poll")] == [False, True, True]
 
 
+@pytest.mark.timing
 def test_a_timeout_and_a_crash_have_the_task_in_their_fingerprint(each_app, sentry):
     app, ended = each_app, threading.Event()
 

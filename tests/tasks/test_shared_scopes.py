@@ -15,6 +15,9 @@ from qstore.worker.sessions.scoped import LOST_CHANGES
 from tests.support.application import Note
 from tests.support.conditions import wait_until
 
+pytestmark = pytest.mark.slow
+
+
 request = ContextVar("request", default="none")
 
 

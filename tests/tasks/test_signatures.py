@@ -48,6 +48,7 @@ def with_crm(function: Callable[..., None]) -> Callable[..., None]:
     return call
 
 
+@pytest.mark.slow
 def test_a_session_behind_another_type(each_app: Application) -> None:
     app = each_app
     kind: Any = AsyncSession if app.is_async else Session
@@ -85,6 +86,7 @@ def test_an_optional_session_with_a_default_is_not_passed(app: Application) -> N
     assert app.calls == [None, None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 def test_common_types_arrive_without_an_annotation(each_app: Application, queue: str) -> None:
     app = each_app

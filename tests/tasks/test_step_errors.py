@@ -15,6 +15,8 @@ from tests.support.application import BOTH_KINDS, message, notes_in
 from tests.support.workflows import failing, pass_sleeps, state_of, workflow
 from tests.tasks.defining import locked
 
+pytestmark = pytest.mark.slow
+
 
 class Declined(Exception):
     pass

@@ -16,6 +16,8 @@ from tests.support.application import BOTH_KINDS, message, notes_in
 from tests.support.conditions import wait_until
 from tests.tasks.defining import note, steps_of
 
+pytestmark = pytest.mark.slow
+
 
 class Payment(BaseModel):
     amount: Decimal

@@ -14,6 +14,8 @@ from qstore import Middleware, current_session, steps
 from qstore.worker.sessions.scoped import LOST_CHANGES
 from tests.support.application import BOTH_KINDS, Note
 
+pytestmark = pytest.mark.slow
+
 
 class Site:
     def __init__(self, app):

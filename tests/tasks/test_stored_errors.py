@@ -127,6 +127,7 @@ def test_a_validation_error_keeps_its_places_and_types():
     assert str(kept) == str(error)
 
 
+@pytest.mark.postgresql
 def test_the_read_only_fields_of_a_driver_stay(url):
     engine = create_engine(url.set(drivername="postgresql+psycopg2"))
     with engine.connect() as connection:
@@ -201,6 +202,7 @@ def test_a_class_inside_the_task_catches_the_error_of_an_earlier_run(each_app):
     assert (app.calls, state_of(app, sent)) == (["card"], "succeeded")
 
 
+@pytest.mark.slow
 def test_the_use_of_an_object_that_was_not_kept_makes_a_dead_letter_that_names_it(each_app):
     app = each_app
 

@@ -10,6 +10,8 @@ from qstore.tasks.running.admission import Admission
 from tests.support.application import BOTH_KINDS, message
 from tests.support.conditions import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def edit(app, task, title, **options):
     return task.options(unique="page", replace=True, **options).send(app.engine, title)

@@ -13,6 +13,9 @@ from qstore.tasks.steps.log import StepLog
 from tests.support.application import BOTH_KINDS, Note, message, notes_in
 from tests.support.workflows import failing, pass_sleeps, state_of, step_with, workflow
 
+pytestmark = pytest.mark.slow
+
+
 UNDONE = ["flight", "car", "no car", "no flight"]
 
 

@@ -8,6 +8,9 @@ import pytest
 import qstore
 from tests.support.application import BOTH_KINDS, Application
 
+pytestmark = pytest.mark.slow
+
+
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 
 

@@ -13,6 +13,8 @@ from qstore.explore import doctor
 from tests.support.application import BOTH_KINDS, message, no_statements, notes_in
 from tests.support.workflows import failing, pass_sleeps, state_of, workflow
 
+pytestmark = pytest.mark.slow
+
 
 def states(app, *calls):
     return [state_of(app, each) for each in calls]

@@ -208,6 +208,7 @@ def test_the_options_of_worker_apply(each_app: Application) -> None:
     assert events
 
 
+@pytest.mark.slow
 def test_an_async_worker_awaits_async_tasks_and_runs_sync_ones_in_threads(app: Application) -> None:
     threads = {}
 

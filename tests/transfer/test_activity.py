@@ -15,6 +15,9 @@ from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import new_server
 from tests.transfer.activity_rows import read, table_of
 
+pytestmark = pytest.mark.slow
+
+
 START = datetime(2026, 3, 29, 1, 2, 3, 456789, UTC)
 MINUTE = START.replace(second=0, microsecond=0)
 COUNTS = {"mails": 1, "reports": 1}
@@ -63,6 +66,7 @@ def attempts_at(place: Any, queue: str) -> list[tuple[Any, ...]]:
     return read(place, queue, "attempts", "id", "queue", "started_at", "traceback")
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize("way", ["copy", pytest.param("export", marks=pytest.mark.slow)])
 def test_rows_are_merged_and_split_by_queue(way: str, source: Any, tmp_path: Path) -> None:
     merged = attempts((1, "mails", 1), (2, "reports", 2), (3, "mails", 3), (4, "reports", 4))
@@ -83,7 +87,7 @@ def test_rows_are_merged_and_split_by_queue(way: str, source: Any, tmp_path: Pat
         assert attempts_at(target, "reports")[-1:] == attempts((5, "reports", 5))
 
 
-@pytest.mark.slow
+@pytest.mark.postgresql
 def test_queues_move_one_by_one_with_their_own_rows(source: Path, tmp_path: Path) -> None:
     shared, server = tmp_path / "shared.db", new_server()
     copy(source, shared)

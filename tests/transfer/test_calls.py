@@ -19,6 +19,9 @@ from tests.support.filled_stores import new_server
 from tests.support.marks import on_postgresql
 from tests.transfer.activity_rows import read
 
+pytestmark = pytest.mark.slow
+
+
 ATTEMPT = Attempt("mails", 1, None, "send", 1, "succeeded", "w", 0.5, data='{"to": "é"}', sent_at=1_700_000_000.25)
 PLAIN = replace(ATTEMPT, message_id=2, data=None, sent_at=None)
 CALL = EndedCall("mails", 3, "send", "g", "cancelled", "{}", 2, 1_700_000_001.5, keep=60, was_running=True)

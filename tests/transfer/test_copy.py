@@ -27,6 +27,9 @@ from tests.support import postgres
 from tests.support.filled_stores import Opened, fill, new_server, opened, rows
 from tests.support.marks import on_postgresql
 
+pytestmark = pytest.mark.slow
+
+
 WAYS = (
     on_postgresql("directory to server"),
     on_postgresql("server to directory"),
@@ -59,6 +62,7 @@ def test_all_rows_are_copied_unchanged(way: str, tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.postgresql
 def test_copy_to_a_server_and_back_gives_the_same_files(tmp_path: Path) -> None:
     source, server, back = f"{tmp_path / 'source'}", new_server(), f"{tmp_path / 'back'}/"
     fill(source)
@@ -195,6 +199,7 @@ def test_side_tables_of_the_target_are_consistent(way: str, tmp_path: Path) -> N
         engine.dispose()
 
 
+@pytest.mark.postgresql
 def test_receive_on_a_server_does_not_read_copied_messages_that_are_not_due(tmp_path: Path) -> None:
     """The index of the messages that are ready does not contain them."""
     with LocalQueueRepository.open(tmp_path) as queue:
@@ -207,6 +212,7 @@ def test_receive_on_a_server_does_not_read_copied_messages_that_are_not_due(tmp_
     assert found == [("free",)]
 
 
+@pytest.mark.postgresql
 def test_thousands_of_rows_with_any_characters_in_their_keys_are_copied(tmp_path: Path) -> None:
     """The rows are compared in the order of their keys, so both databases must compare keys as bytes."""
     chance = random.Random(7)
@@ -225,6 +231,7 @@ def test_thousands_of_rows_with_any_characters_in_their_keys_are_copied(tmp_path
     assert rows(back) == rows(str(tmp_path))
 
 
+@pytest.mark.postgresql
 def test_large_values_are_copied(tmp_path: Path) -> None:
     source, back, server = tmp_path / "source", f"{tmp_path / 'back'}/", new_server()
     large = random.Random(1).randbytes(1024 * 1024)

@@ -15,14 +15,17 @@ from sqlalchemy import Engine, event
 from qstore import Event, InvalidInput, LocalKvRepository, LocalQueueRepository, QstoreError, StoreBusy
 from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import fill, new_server, opened, rows
-from tests.support.marks import on_postgresql
+from tests.support.marks import exhaustive, on_postgresql
 from tests.support.situations import ROOT
+
+pytestmark = pytest.mark.slow
+
 
 WAYS = (
     on_postgresql("directory to server"),
     on_postgresql("server to directory"),
-    on_postgresql("file to server"),
-    "file to directory",
+    exhaustive(on_postgresql("file to server")),
+    exhaustive("file to directory"),
 )
 each_way = pytest.mark.parametrize("way", WAYS)
 
@@ -130,6 +133,7 @@ def test_call_succeeds_after_a_kill_between_the_commits_of_two_files(way: str, n
         assert stores.localqueue.send("new") == 111
 
 
+@pytest.mark.postgresql
 def test_all_stores_on_a_server_are_committed_together(tmp_path: Path) -> None:
     _, source, target = places("directory to server", tmp_path)
     assert not killed(source, target, "commit", 1)
@@ -194,6 +198,7 @@ def test_no_other_process_can_write_to_the_target_during_a_copy(target: str, tmp
     assert rows(there) == rows(str(tmp_path / "source"))
 
 
+@pytest.mark.postgresql
 def test_copy_is_refused_if_a_message_is_sent_after_the_rows_were_compared(tmp_path: Path) -> None:
     server = new_server()
     with LocalQueueRepository.open(tmp_path / "source") as queue:

@@ -19,7 +19,10 @@ from qstore.transfer import copy
 from tests.support import postgres
 from tests.support.filled_stores import fill, new_server, opened, rows, run_on_file
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.postgresql
 @pytest.mark.parametrize("form", ["path", "URL object"])
 def test_single_file_is_a_source_and_a_target(form: str, tmp_path: Path) -> None:
     fill(str(tmp_path / "source"))
@@ -39,6 +42,7 @@ def test_path_without_suffix_becomes_a_directory(tmp_path: Path) -> None:
     assert rows(str(tmp_path / "target")) == rows(str(tmp_path / "source"))
 
 
+@pytest.mark.postgresql
 def test_stores_of_several_files_are_copied_to_one_server(tmp_path: Path) -> None:
     fill(str(tmp_path))
     server = new_server()
@@ -47,6 +51,7 @@ def test_stores_of_several_files_are_copied_to_one_server(tmp_path: Path) -> Non
     assert rows(server) == rows(str(tmp_path))
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize("drivername", ["postgresql", "postgresql+psycopg"])
 def test_url_of_a_server_may_omit_the_driver(drivername: str, tmp_path: Path) -> None:
     with LocalKvRepository.open(tmp_path) as kv:
@@ -73,6 +78,7 @@ def test_stores_of_an_application_are_copied_from_and_to_its_database(tmp_path: 
     assert {name for name in names if not name.startswith(("shop_", "sqlite_"))} == {"orders"}
 
 
+@pytest.mark.postgresql
 def test_existing_stores_without_rows_are_filled(tmp_path: Path) -> None:
     fill(str(tmp_path / "source"))
     for target in (new_server(), f"{tmp_path / 'target'}/"):

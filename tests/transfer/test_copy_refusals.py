@@ -23,9 +23,13 @@ from qstore import (
 from qstore.transfer import copy
 from tests.support import postgres
 from tests.support.filled_stores import fill, new_server, opened, rows, run_on_file
+from tests.support.marks import on_postgresql
 from tests.support.situations import output_of
 
-TARGETS = ("directory", "server")
+pytestmark = pytest.mark.slow
+
+
+TARGETS = ("directory", on_postgresql("server"))
 each_target = pytest.mark.parametrize("target", TARGETS)
 
 
@@ -106,6 +110,7 @@ CHANGES: dict[str, Callable[[LocalKvRepository], object]] = {
 }
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("way", ["directory to server", "server to directory"])
 def test_source_that_is_written_to_during_the_copy_is_refused(way: str, change: str, tmp_path: Path) -> None:
@@ -132,6 +137,7 @@ def test_source_that_is_written_to_during_the_copy_is_refused(way: str, change: 
         assert rows(target) == rows(source)
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize("lost", ["DROP INDEX qstore_localkv_idx_kv_expires", "DELETE FROM qstore_localqueue_meta"])
 def test_damaged_store_is_copied_or_refused_but_never_left_out(lost: str, tmp_path: Path) -> None:
     source = new_server()
@@ -146,6 +152,7 @@ def test_damaged_store_is_copied_or_refused_but_never_left_out(lost: str, tmp_pa
     assert rows(str(tmp_path / "target")) == before
 
 
+@pytest.mark.postgresql
 def test_several_stores_are_not_copied_to_one_file(tmp_path: Path) -> None:
     source = new_server()
     fill(source)
@@ -154,6 +161,7 @@ def test_several_stores_are_not_copied_to_one_file(tmp_path: Path) -> None:
     assert not any(rows(str(tmp_path)).values())
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize("source", ["absent", "absent/", "absent/localkv.sqlite", "empty", "sqlite:///absent.sqlite"])
 def test_missing_source_is_refused_and_nothing_is_created(source: str, tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
@@ -166,6 +174,7 @@ def test_missing_source_is_refused_and_nothing_is_created(source: str, tmp_path:
     assert [path.name for path in tmp_path.iterdir()] == ["empty"]
 
 
+@pytest.mark.postgresql
 def test_server_without_stores_is_refused_and_nothing_is_created(tmp_path: Path) -> None:
     with pytest.raises(InvalidInput) as caught:
         copy(new_server(), tmp_path / "target")
@@ -173,6 +182,7 @@ def test_server_without_stores_is_refused_and_nothing_is_created(tmp_path: Path)
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.postgresql
 def test_database_of_another_application_is_refused_as_source_and_target(tmp_path: Path) -> None:
     run_on_file(tmp_path / "theirs.sqlite", "CREATE TABLE messages (id)", "CREATE TABLE kv (a)")
     before = (tmp_path / "theirs.sqlite").read_bytes()
@@ -227,6 +237,7 @@ BAD_ROWS = {
 }
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize("kind", BAD_ROWS)
 def test_row_that_a_server_cannot_store_is_refused_and_named(kind: str, tmp_path: Path) -> None:
     """A SQLite file can hold such rows if another program has written them."""
@@ -243,6 +254,7 @@ def test_row_that_a_server_cannot_store_is_refused_and_named(kind: str, tmp_path
     assert not any(rows(server).values())
 
 
+@pytest.mark.postgresql
 def test_copy_succeeds_after_a_bad_row_was_corrected(tmp_path: Path) -> None:
     path, server = tmp_path / "localqueue.sqlite", new_server()
     with LocalQueueRepository.open(tmp_path) as queue:
@@ -276,8 +288,8 @@ print(copy(*sys.argv[1:]))
 """
 
 
+@pytest.mark.postgresql
 @pytest.mark.skipif(not hasattr(resource, "RLIMIT_DATA"), reason="needs a limit of the memory")
-@pytest.mark.slow
 def test_values_of_several_megabytes_are_copied_in_little_memory(tmp_path: Path) -> None:
     with LocalKvRepository.open(tmp_path / "source") as kv:
         for number in range(40):

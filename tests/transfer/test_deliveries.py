@@ -13,6 +13,8 @@ from tests.support.events import claim, event
 from tests.support.filled_stores import new_server
 from tests.support.marks import on_postgresql
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["file", on_postgresql("server")])
 def source(request: pytest.FixtureRequest, tmp_path: Path) -> str:
@@ -65,6 +67,7 @@ def test_postponed_message_is_imported_as_0_2_0_exported_it(target: str, tmp_pat
         assert queue.receive() == []
 
 
+@pytest.mark.timing
 def test_transport_keeps_attempts_dead_letters_and_their_seqs(
     source: str, target: str, transfer: Callable[[], object]
 ) -> None:

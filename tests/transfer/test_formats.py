@@ -18,6 +18,9 @@ from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import new_server, run_on_file
 from tests.support.marks import on_postgresql
 
+pytestmark = pytest.mark.slow
+
+
 V1, V2 = "localkv.v1", "localkv.v2"
 
 

@@ -15,6 +15,7 @@ from tempfile import TemporaryDirectory
 from typing import Annotated, Any
 from uuid import UUID
 
+import pytest
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, SecretStr, create_model
@@ -22,6 +23,9 @@ from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, SecretStr, c
 from qstore import Event, InvalidInput, LocalQueueRepository, TransportRepository, transfer
 from tests.support.events import claim
 from tests.support.seeds import seed_of
+
+pytestmark = pytest.mark.slow
+
 
 seeded = settings(  # no shrinking: with stores on disk, it takes minutes
     database=None,

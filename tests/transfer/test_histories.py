@@ -20,6 +20,9 @@ from tests.support.backends import ManualClock
 from tests.support.filled_stores import shown
 from tests.support.seeds import seed_of
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
+
 LEASE, DELAY, MESSAGES = 100, 1000, 27
 
 ENDS = ("nack", "nack later", "give back", "give back later", "extend", "dead letter", "ack", "release", "hold")

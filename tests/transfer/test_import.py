@@ -16,6 +16,8 @@ from tests.support.filled_stores import new_server, opened, rows, run_on_file
 from tests.support.marks import on_postgresql
 from tests.support.situations import mounted_disk
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
@@ -158,6 +160,7 @@ def test_full_disk_leaves_no_row_and_the_import_succeeds_when_there_is_room(tmp_
         assert rows(str(disk / "target")) == rows(str(tmp_path / "data"))
 
 
+@pytest.mark.postgresql
 def test_import_is_refused_if_a_message_is_committed_while_it_waits_for_the_tables(file: Path) -> None:
     """With REPEATABLE READ, the import would not see the message, and would delete the row of its group."""
     there = new_server()

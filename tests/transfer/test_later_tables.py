@@ -19,6 +19,9 @@ from tests.support.filled_stores import new_server
 from tests.support.marks import on_postgresql
 from tests.support.next_release import NextRelease
 
+pytestmark = pytest.mark.slow
+
+
 LIMITS = Table(
     "limits",
     MetaData(),
@@ -62,6 +65,7 @@ def run(place: str, statement: str, **values: Any) -> list[Any]:
             return [tuple(row) for row in result] if result.returns_rows else []
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize(("start", "end"), [("directory", "server"), ("server", "directory")])
 def test_the_rows_arrive_also_in_a_target_that_lacks_the_revision(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_place: Places, start: str, end: str

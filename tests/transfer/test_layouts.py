@@ -46,6 +46,7 @@ def test_first_layout_is_imported_and_its_ids_are_not_reused(target: str, tmp_pa
         assert stores.localqueue.send("new") == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", range(1, 7))
 def test_first_layout_is_refused_if_it_ends_before_the_messages_of_a_store(length: int, tmp_path: Path) -> None:
     with pytest.raises(InvalidInput, match="found its end: export the stores again"):

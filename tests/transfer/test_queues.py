@@ -19,6 +19,9 @@ from qstore.discovery import open_stores
 from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import new_server
 
+pytestmark = pytest.mark.slow
+
+
 ONE_MOUNT = {"localkv": 1, "mails": 1, "orders": 2, "reports": 1}
 TWO_MOUNTS = {"localkv": 1, "mails": 1, "orders": 2, "reports": 1, "shop_localkv": 1, "shop_mails": 1}
 
@@ -66,6 +69,7 @@ def under(prefix: str | None, found: dict[tuple[str | None, str], Any]) -> dict[
     return {(prefix, name): value for (_, name), value in found.items()}
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize("way", ["copy", "export"])
 def test_named_queues_move_between_all_kinds_of_place(way: str, tmp_path: Path) -> None:
     source = application(tmp_path / "shop.db", "shop_")
@@ -96,6 +100,7 @@ def test_named_queues_get_the_prefix_of_the_target(tmp_path: Path) -> None:
         copy(source, tmp_path / "target.db")
 
 
+@pytest.mark.postgresql
 def test_several_prefixes_are_kept(tmp_path: Path) -> None:
     source, server = two_mounts(tmp_path / "shop.db"), new_server()
     assert copy(source, server) == TWO_MOUNTS

@@ -40,6 +40,7 @@ SAVED: dict[str, Callable[[bytes], bytes]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", SAVED)
 def test_saved_file_gives_the_same_rows_and_can_be_overwritten(form: str, data: Path, tmp_path: Path) -> None:
     clean, file = exported(data), tmp_path / "file"
@@ -63,6 +64,7 @@ REFUSED: dict[str, Callable[[bytes], bytes]] = {
 }
 
 
+@pytest.mark.slow
 def test_error_names_the_cause(data: Path, tmp_path: Path) -> None:
     clean = exported(data)
     for cause, save in REFUSED.items():

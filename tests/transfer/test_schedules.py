@@ -7,7 +7,10 @@ from qstore.transfer.one_queue import PAUSES_STAY, SCHEDULES_STAY
 from tests.support.databases import empty_database
 from tests.support.reports import Reports
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.postgresql
 @pytest.mark.parametrize("through_file", [False, True])
 def test_schedules_go_on_in_the_other_database(empty_engine, tmp_path, through_file):
     source, warnings = Reports(empty_engine, behind=120, with_backup=True), []

@@ -3,7 +3,12 @@
 import re
 from pathlib import Path
 
+import pytest
+
 import qstore
+
+pytestmark = pytest.mark.slow
+
 
 KNOWS_DIALECT = re.compile(
     r"""["'](sqlite|postgres(ql)?|turso|mysql|mariadb)["']"""

@@ -8,7 +8,7 @@ from sqlalchemy import URL
 from tests.support import postgres
 from tests.support.shared_database import SharedDatabase
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
 def create_tables(url: URL) -> None:

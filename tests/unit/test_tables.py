@@ -7,6 +7,11 @@ import re
 from functools import cache
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
+
 TESTS = Path(__file__).parent.parent
 CASES = (TESTS / "cases.md").read_text(encoding="utf-8")
 GUARANTEES = (TESTS.parent / "docs" / "guarantees.md").read_text(encoding="utf-8")

@@ -106,6 +106,7 @@ def test_session_must_be_on_the_database_of_the_queue(host: Shop, tmp_path: Path
         refused("session: expected sessions on", queue, session_handler, session=sessionmaker(host.engine))
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize("runs_begin", [False, True])
 def test_handler_does_not_run_in_a_session_without_transactions(tmp_path: Path, runs_begin: bool) -> None:
     """Its changes would be committed, even if it fails. After a BEGIN, some drivers would ignore the commit."""

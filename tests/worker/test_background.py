@@ -14,6 +14,8 @@ from tests.support import postgres
 from tests.support.conditions import PATIENCE
 from tests.support.shop import async_engine
 
+pytestmark = pytest.mark.slow
+
 
 def test_worker_in_the_background_goes_on_when_its_tables_exist(
     empty_engine: Engine, caplog: pytest.LogCaptureFixture
@@ -41,6 +43,7 @@ def test_worker_in_the_background_goes_on_when_its_tables_exist(
     asyncio.run(main())
 
 
+@pytest.mark.postgresql
 def test_worker_continues_when_the_server_accepts_writes_again(caplog: pytest.LogCaptureFixture) -> None:
     """During a failover, the name of the server can lead to a replica for a while."""
     url = postgres.database()
@@ -74,6 +77,7 @@ def test_worker_continues_when_the_server_accepts_writes_again(caplog: pytest.Lo
     asyncio.run(main())
 
 
+@pytest.mark.timing
 def test_worker_whose_handlers_ignore_their_cancellation_fails(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """For example a loop with a bare `except:`. Otherwise, the worker would handle no more messages, and not say so."""
 

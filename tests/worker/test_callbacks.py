@@ -116,6 +116,7 @@ def test_async_handler_that_returns_a_coroutine_has_failed(place: str) -> None:
     asyncio.run(drain())
 
 
+@pytest.mark.slow
 def test_worker_logs_that_it_cannot_claim_and_pauses(
     file_shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -156,6 +157,7 @@ def test_drain_goes_on_after_a_failed_claim_whose_pause_has_already_passed(
     assert file_shop.worker(lambda _: None, in_session=False).drain() == 1
 
 
+@pytest.mark.timing
 def test_drain_seldom_claims_while_it_waits_for_the_last_handler(
     file_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:

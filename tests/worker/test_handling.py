@@ -74,6 +74,7 @@ def test_message_becomes_a_dead_letter_after_max_attempts_and_its_group_continue
     assert shop.dead_letters() == [(3, "ValueError: no such order")]
 
 
+@pytest.mark.timing
 @pytest.mark.usefixtures("frequent_renewals")
 def test_handler_that_reads_works_for_long_and_then_writes_succeeds_at_the_first_attempt(shop: Shop) -> None:
     attempts: list[int] = []

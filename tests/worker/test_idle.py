@@ -41,6 +41,7 @@ def statements() -> Iterator[list[tuple[object, str]]]:
     event.remove(Engine, "before_cursor_execute", note)
 
 
+@pytest.mark.timing
 @pytest.mark.slow  # creates ten queues, and waits longer than a short claim would
 def test_ten_idle_queues_need_one_statement_for_each_look_and_one_for_their_pauses(
     url: URL, awaited: bool, statements: list[tuple[object, str]], monkeypatch: pytest.MonkeyPatch

@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from qstore import Event, StoreBusy
-from tests.support.marks import POSTGRESQL, exhaustive
+from tests.support.marks import POSTGRESQL, exhaustive, on_postgresql
 from tests.support.seeds import seed_of
 from tests.support.shop import Shop, shop_on
 from tests.support.systems import only_unix
@@ -39,9 +39,13 @@ random = Random(seed_of(0))
 pytestmark = [pytest.mark.slow, only_unix("SIGSTOP")]
 
 
-@pytest.fixture(params=["sqlite", POSTGRESQL])
-def killed_shop(request: pytest.FixtureRequest, tmp_path: Path, awaited: bool) -> Iterator[Shop]:
-    with shop_on(request.param, tmp_path, "transport", awaited=awaited) as shop:
+@pytest.fixture(
+    params=["sqlite", exhaustive("async sqlite"), exhaustive(POSTGRESQL), on_postgresql("async postgresql")]
+)
+def killed_shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
+    with shop_on(
+        request.param.removeprefix("async "), tmp_path, "transport", awaited=request.param.startswith("async")
+    ) as shop:
         yield shop
 
 

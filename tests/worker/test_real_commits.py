@@ -148,6 +148,7 @@ def test_after_its_timeout_a_handler_holds_no_lock_and_commits_nothing(tmp_path,
         assert shop.effects() == [2]
 
 
+@pytest.mark.postgresql
 def test_with_snapshot_isolation_a_commit_does_not_shorten_the_lease(server_shop):
     left = []
 
@@ -198,6 +199,8 @@ def test_without_an_uncommitted_write_only_the_ack_is_repeated(shop, monkeypatch
     assert (drain(shop, handle), refusals, len(commits), shop.effects()) == (["succeeded"], [], 1, [1])
 
 
+@pytest.mark.slow
+@pytest.mark.postgresql
 def test_many_acks_in_the_last_commit_are_recorded_and_tidy_up(server_shop):
     server_shop.add_activity()
     ids = server_shop.send(*map(str, range(120)))

@@ -26,6 +26,8 @@ def execute(shop, statements):
             connection.exec_driver_sql(statement)
 
 
+@pytest.mark.slow
+@pytest.mark.postgresql
 @both_kinds
 @pytest.mark.parametrize("history", [None, 60])
 def test_the_ack_and_the_check_work_with_the_role_and_search_path_of_a_tenant(server_shop, atomic, history):
@@ -50,6 +52,7 @@ def test_the_ack_and_the_check_work_with_the_role_and_search_path_of_a_tenant(se
     execute(server_shop, f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
+@pytest.mark.postgresql
 def test_a_handler_that_changes_its_role_only_sometimes_takes_effect_once(server_shop):
     def handle(session, message):
         add(session, id_of(message))
@@ -86,6 +89,7 @@ def test_the_engine_for_a_tenants_schema_is_the_same_database(sync_shop, atomic,
     assert (len(sync_shop.effects()), sync_shop.dead_letters()) == (len(expected) * uses_both, [])
 
 
+@pytest.mark.postgresql
 @both_kinds
 def test_the_error_of_a_refused_commit_comes_through(server_shop, atomic):
     execute(server_shop, "ALTER TABLE effects ADD UNIQUE (message) DEFERRABLE INITIALLY DEFERRED")
@@ -176,6 +180,7 @@ def test_a_task_with_real_commits_gets_this_advice_only_after_a_write(sqlite_sho
     assert ["Commit before slow work" in it for it in caplog.messages] == [True] * writes
 
 
+@pytest.mark.postgresql
 def test_the_error_after_an_idle_transaction_has_advice(server_shop):
     def handle(session, _message):
         session.execute(text("SET LOCAL idle_in_transaction_session_timeout = '50ms'"))

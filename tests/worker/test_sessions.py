@@ -100,6 +100,7 @@ HABITS = [
 ]
 
 
+@pytest.mark.slow
 def test_own_transactions_of_a_handler_are_committed_with_the_ack_or_not_at_all(shop: Shop) -> None:
     seen: list[list[int]] = []
 
@@ -272,6 +273,7 @@ def test_an_async_handler_can_use_a_scoped_session_and_close_it(own_shop: Shop) 
     assert (asyncio.run(main()), seen) == (1, [[1, 2]])
 
 
+@pytest.mark.postgresql
 def test_a_connection_that_the_server_has_ended_is_a_failed_attempt(tmp_path: Path, store: str, awaited: bool) -> None:
     """As with `idle_in_transaction_session_timeout`. It is no conflict, after which the handler would be repeated."""
     attempts: list[int] = []

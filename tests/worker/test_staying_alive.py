@@ -19,6 +19,8 @@ from tests.support.conditions import PATIENCE, wait_until
 from tests.support.shop import EMPTIED, STORES, Shop, id_of, shop_on
 from tests.worker.running import Running, lock_ends
 
+pytestmark = pytest.mark.slow
+
 
 def test_an_unknown_error_does_not_end_a_worker_that_has_started(
     file_shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -67,6 +69,7 @@ def wait_for_renewals(shop: Shop, count: int = 2) -> None:
     wait_until(has_enough)
 
 
+@pytest.mark.postgresql
 @pytest.mark.usefixtures("frequent_renewals")
 def test_leases_are_renewed_although_the_handlers_have_all_connections(tmp_path: Path, store: str) -> None:
     with shop_on("postgresql", tmp_path, store) as shop:
@@ -105,6 +108,7 @@ def test_leases_are_renewed_after_a_rollback_and_while_other_sessions_write(
         assert (has_ended.is_set(), shop.dead_letters()) == (True, [])
 
 
+@pytest.mark.timing
 def test_a_warning_names_a_blocked_event_loop(place: str, caplog: pytest.LogCaptureFixture) -> None:
     async def block(_message: Any) -> None:
         time.sleep(0.7)  # noqa: ASYNC251  this is the fault of the handler
@@ -118,6 +122,7 @@ def test_a_warning_names_a_blocked_event_loop(place: str, caplog: pytest.LogCapt
     assert "event loop was blocked" in caplog.text
 
 
+@pytest.mark.timing
 def test_the_warning_about_a_busy_event_loop_comes_before_the_lease_expires(
     place: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -137,7 +142,8 @@ def test_the_warning_about_a_busy_event_loop_comes_before_the_lease_expires(
     assert "event loop was blocked" in warnings[0]
 
 
-@pytest.mark.slow
+@pytest.mark.timing
+@pytest.mark.postgresql
 @pytest.mark.usefixtures("frequent_renewals")
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
 def test_a_renewal_takes_few_turns_of_the_event_loop(tmp_path: Path, store: str, driver: str) -> None:

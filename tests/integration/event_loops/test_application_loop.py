@@ -13,6 +13,9 @@ from tests.support.dashboard_calls import SAME_ORIGIN, add, call_asgi, contents
 from tests.support.databases import empty_database
 from tests.support.marks import on_postgresql
 
+pytestmark = pytest.mark.slow
+
+
 metadata = MetaData()
 stores = mount(metadata, queues=["mail"])
 
@@ -99,6 +102,7 @@ def test_a_waiting_receive_is_woken_and_the_end_of_the_loop_closes_the_watchers_
     application.run(receive)
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize("application", SERVERS, indirect=True)
 def test_the_watcher_listens_again_after_its_session_has_ended(application):
     listener = """SELECT max(pid) FROM pg_locks JOIN pg_database AS d ON d.oid = database

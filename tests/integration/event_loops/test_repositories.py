@@ -63,6 +63,7 @@ def test_the_trap_is_real_releasing_a_savepoint_commits_on_an_async_engine(tmp_p
     assert rows(tmp_path, MESSAGES) == [("1",)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", ["", "SELECT 1", MESSAGES, "INSERT INTO host VALUES (1)"])
 @pytest.mark.parametrize("depth", [1, 3])
 @pytest.mark.parametrize("kind", [AsyncSession, AsyncConnection])
@@ -181,6 +182,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("absent", ["greenlet", "aiosqlite"])
 def test_async_stores_on_files_need_no_extra_and_async_engines_name_it(absent: str, tmp_path: Path) -> None:
     assert output_of(WITHOUT, absent, tmp_path) == "True\nTrue True\n"
@@ -254,6 +256,7 @@ print("parent")
 """
 
 
+@pytest.mark.slow
 @only_unix("fork")
 def test_parent_and_child_can_use_an_async_store_after_a_fork(tmp_path: Path) -> None:
     assert output_of(FORK, tmp_path) == "child\nparent\n"

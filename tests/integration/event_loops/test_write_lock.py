@@ -13,7 +13,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from qstore import AsyncLocalQueueRepository, async_write_session, migrate
 from tests.support.backends import MOUNTED
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.timing
 def test_session_with_the_write_lock_can_write_again_while_another_one_waits(tmp_path: Path) -> None:
     async def main() -> list[int]:
         engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path / 'shop.sqlite'}")

@@ -84,6 +84,7 @@ def test_application_classes_can_have_the_same_names(host: Host, stores: Mounted
     assert session.scalars(select(stores.QueueMessage)).one().payload_data == "the store's"
 
 
+@pytest.mark.slow
 def test_application_classes_can_be_defined_after_the_mount() -> None:
     class Base(DeclarativeBase):
         pass

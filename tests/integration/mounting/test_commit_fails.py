@@ -31,6 +31,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Template:
     return make_template(tmp_path_factory.mktemp("template"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "operation"),
     [*((mode, "publish") for mode in HOSTS_OWN), *(("recipe", other) for other in OPERATIONS if other != "publish")],

@@ -107,6 +107,7 @@ def _all_operations(host: HostDatabase) -> None:
     assert host.localkv().scan_prefix("").items
 
 
+@pytest.mark.slow
 @each_mode
 @each_bind
 def test_operations_and_upgrades_do_not_change_the_applications_engine(

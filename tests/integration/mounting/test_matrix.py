@@ -20,11 +20,12 @@ from tests.integration.host_modes import (
     host_database,
     make_template,
 )
+from tests.support.marks import exhaustive_except
 
 pytestmark = pytest.mark.slow
 
 each_operation = pytest.mark.parametrize("operation", OPERATIONS)
-each_bind = pytest.mark.parametrize("bind", BINDS)
+each_bind = pytest.mark.parametrize("bind", exhaustive_except(["Session"], BINDS))
 each_mode = pytest.mark.parametrize("mode", MODES)
 each_transactional_mode = pytest.mark.parametrize("mode", TRANSACTIONAL)
 

@@ -18,6 +18,9 @@ from tests.support.databases import empty_database
 from tests.support.host_revisions import Revisions
 from tests.support.marks import POSTGRESQL
 
+pytestmark = pytest.mark.slow
+
+
 DAY = 86_400
 QUEUES = ("default", "orders")
 
@@ -236,7 +239,6 @@ def test_create_all_works_after_the_tables_were_reflected_into_the_metadata(shop
         finish(shop, target, shop.fill(target))
 
 
-@pytest.mark.slow
 def test_calls_go_on_in_tables_that_were_created_from_reflected_ones(shop, empty_engine, new_database):
     calls = shop.fill(empty_engine)
     reflected = reflect(empty_engine)

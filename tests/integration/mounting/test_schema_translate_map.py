@@ -15,6 +15,8 @@ from sqlalchemy.orm import Session
 from qstore import Event, alembic_operations, migrate, mount  # noqa: F401  registers create_qstore
 from tests.support import postgres
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def server() -> Iterator[Engine]:
@@ -35,6 +37,7 @@ def application(schema: str | None) -> tuple[MetaData, Table, Any]:
     return metadata, orders, mount(metadata)
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize("schema", [None, "tenant"])
 @pytest.mark.parametrize("way", ["create_all", "upgrade", "revision"])
 def test_each_tenant_has_its_own_stores(schema: str | None, way: str, server: Engine) -> None:

@@ -56,6 +56,7 @@ def _handle(host: HostDatabase, transaction: AbstractContextManager[object], set
             host.transport().ack(settled)
 
 
+@pytest.mark.slow
 @each_transactional_mode
 @each_bind
 def test_a_stale_ack_raises_an_error_that_rolls_back_the_applications_rows(
@@ -103,6 +104,7 @@ def test_a_stale_receipt_raises_an_error_that_rolls_back_the_applications_rows(
         assert host.orders() == ["effect"]
 
 
+@pytest.mark.slow
 @each_snapshot_mode
 @each_bind
 @each_operation

@@ -79,6 +79,7 @@ def test_repositories_share_a_clause_that_contains_no_values(empty_engine):
     assert first is second
 
 
+@pytest.mark.postgresql
 def test_psycopg_gets_many_rows_in_its_binary_format(tmp_path):
     with empty_database("postgresql", tmp_path) as engine:
         metadata.create_all(engine)
@@ -88,6 +89,7 @@ def test_psycopg_gets_many_rows_in_its_binary_format(tmp_path):
         assert any("%(payload_datas)b" in sql for sql in sent)
 
 
+@pytest.mark.postgresql
 def test_an_async_store_from_open_takes_the_fast_path(url):
     clauses = []
 

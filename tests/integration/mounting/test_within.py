@@ -55,6 +55,7 @@ def test_closing_a_store_in_your_transaction_does_nothing(engine: Engine) -> Non
     assert len(stores.localqueue(engine).receive(10)) == 4
 
 
+@pytest.mark.slow
 def test_closing_an_async_store_in_your_transaction_does_nothing(tmp_path: Path) -> None:
     async def main() -> None:
         engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path / 'shop.sqlite'}")
@@ -92,6 +93,7 @@ def test_within_a_scoped_session_uses_the_session_of_each_call(engine: Engine) -
     assert sorted(key for key, _ in stores.localkv(engine).iter_prefix("")) == ["0", "1"]
 
 
+@pytest.mark.postgresql
 def test_scoped_session_is_not_used_before_the_first_call(tmp_path: Path) -> None:
     """Flask-SQLAlchemy's `db.session` works only in an application context, and each application has its database."""
     engines: list[Engine] = []

@@ -24,6 +24,8 @@ from qstore import (
 from tests.support import postgres
 from tests.support.backends import LOCK_GROUP, MOUNTED, ManualClock
 
+pytestmark = pytest.mark.postgresql
+
 
 def transport(bind: Any, **arguments: Any) -> TransportRepository[str]:
     return TransportRepository(bind, event_type=str, naming=MOUNTED, **arguments)

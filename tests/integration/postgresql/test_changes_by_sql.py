@@ -13,6 +13,8 @@ from qstore.backends.postgresql.listener import Listener
 from tests.support.backends import MOUNTED, ManualClock
 from tests.support.conditions import wait_until
 
+pytestmark = pytest.mark.postgresql
+
 
 @pytest.fixture
 def transport(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> TransportRepository[str]:
@@ -82,6 +84,7 @@ def test_messages_are_delivered_after_all_groups_were_deleted_with_sql(
     assert drained(transport) + drained(transport) == ["1", "2", "3"]
 
 
+@pytest.mark.slow
 def test_a_group_without_messages_is_forgotten_when_its_turn_makes_no_difference(
     engine: Engine, transport: TransportRepository[str]
 ) -> None:

@@ -23,7 +23,7 @@ from qstore import (
 from tests.support import postgres
 
 # An event loop that ends while a store is open leaves connections behind, of which Python warns.
-pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql, pytest.mark.filterwarnings("ignore::ResourceWarning")]
 
 WRITES: dict[Any, Any] = {
     AsyncTransportRepository: lambda store, n: store.claim(f"w{n}"),

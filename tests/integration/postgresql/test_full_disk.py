@@ -19,6 +19,9 @@ from tests.support import postgres
 from tests.support.postgres_checks import wrong_states
 from tests.support.situations import mounted_disk
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
+
 T = TypeVar("T")
 
 ROOM = 400_000

@@ -24,6 +24,9 @@ from tests.support.backends import LOCK_GROUP, MOUNTED
 from tests.support.seeds import seed_of
 from tests.support.systems import only_unix
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
+
 HELD = 60
 """Seconds for which the lock is held. A cancelled call must not wait for so long."""
 

@@ -14,6 +14,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from qstore import AsyncLocalQueueRepository, LocalQueueRepository, TransportRepository
 from tests.support.backends import MOUNTED, ManualClock
 
+pytestmark = pytest.mark.postgresql
+
 
 @pytest.fixture(params=["psycopg", "psycopg2", "psycopg_async", "asyncpg"])
 def driver_url(request: pytest.FixtureRequest, url: URL) -> URL:

@@ -23,6 +23,9 @@ from qstore import (
 )
 from tests.integration.postgres_host import BINDS, OPERATIONS, STORES, Order, PostgresHost, look, order, postgres_host
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
+
 each_bind = pytest.mark.parametrize("bind", BINDS)
 each_operation = pytest.mark.parametrize("operation", OPERATIONS)
 LEVELS = ("READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")

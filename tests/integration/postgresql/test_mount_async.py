@@ -21,6 +21,9 @@ from sqlalchemy.ext.asyncio import (
 from qstore import Event, FormatError, StaleLease, StaleReceipt, async_write_session, migrate
 from tests.integration.postgres_host import STORES, Order, PostgresHost, postgres_host
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
+
 BINDS: dict[str, Callable[[AsyncEngine], Any]] = {"AsyncSession": AsyncSession, "AsyncConnection": AsyncEngine.connect}
 each_bind = pytest.mark.parametrize("bind", BINDS)
 each_driver = pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])

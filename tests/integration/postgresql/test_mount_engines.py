@@ -14,6 +14,8 @@ from qstore import Event, migrate, write_session
 from tests.integration.postgres_host import BINDS, OPERATIONS, STORES, Order, PostgresHost, look, postgres_host
 from tests.support import postgres
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
 
 @pytest.fixture
 def host() -> Iterator[PostgresHost]:
@@ -108,7 +110,6 @@ def _engine_state(engine: Engine) -> dict[str, object]:
     }
 
 
-@pytest.mark.slow  # upgrades with each driver and setting
 @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE", "AUTOCOMMIT"])
 @pytest.mark.parametrize("bind", [*BINDS, "Engine"])
 def test_an_upgrade_and_operations_do_not_change_the_applications_engine(bind: str, level: Any) -> None:

@@ -16,6 +16,9 @@ from qstore import FormatError, LocalKvRepository, LocalQueueRepository, Transpo
 from tests.support import postgres
 from tests.support.backends import TWINS
 
+pytestmark = pytest.mark.postgresql
+
+
 USES: dict[Any, tuple[str, tuple[Any, ...]]] = {
     TransportRepository: ("claim", ("w",)),
     LocalKvRepository: ("get", ("k",)),

@@ -37,6 +37,9 @@ from qstore.repository import awaiting
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 
+pytestmark = pytest.mark.postgresql
+
+
 EVENT = Event(kind="placed")
 
 
@@ -146,6 +149,7 @@ def long_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(notifier, name, 3600)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_intervals")
 @pytest.mark.parametrize("way", SENDS)
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg", "psycopg_async"])
@@ -195,6 +199,7 @@ def test_a_long_transaction_does_not_silence_other_senders(engine, listener, mon
         assert count(listener) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["engine", "session", "async engine", "async session"])
 def test_claims_and_acks_notify_only_of_the_next_message_of_a_group(engine, listener, monkeypatch, kind):
     for name in ("NOTIFY_INTERVAL", "TRANSACTION_NOTIFY_INTERVAL"):
@@ -267,6 +272,7 @@ def test_a_listener_rests_only_after_several_notifications_in_vain(engine, monke
     assert rests == [3, 4, 5]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_a_notification_wakes_a_waiting_call(url, engine, monkeypatch, driver):
     monkeypatch.setattr(Listener, "slow_poll", 3600)

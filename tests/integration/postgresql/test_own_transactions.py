@@ -13,6 +13,8 @@ from tests.support import postgres
 from tests.support.conditions import wait_until
 from tests.support.databases import empty_database
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
 
 @pytest.fixture
 def server(tmp_path):
@@ -61,7 +63,6 @@ def test_a_cancelled_begin_waits_for_no_further_statement(server, monkeypatch):
     assert statements == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["before_cursor_execute", "after_cursor_execute"])
 @pytest.mark.parametrize("driver", ["psycopg2", "asyncpg"])
 def test_a_write_is_repeated_after_the_idle_timeout(server, monkeypatch, driver, moment):

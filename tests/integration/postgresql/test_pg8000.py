@@ -7,7 +7,7 @@ from sqlalchemy.orm import Session, sessionmaker
 import qstore
 from tests.support.databases import empty_database
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
 metadata = MetaData()

@@ -27,6 +27,9 @@ from tests.support import postgres
 from tests.support.backends import MOUNTED, TWINS
 from tests.support.pgbouncer import left_in_sessions, pgbouncer
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
+
 CLIENTS, CYCLES = 6, 5
 STORES: dict[str, Any] = {
     "transport": TransportRepository,

@@ -16,6 +16,9 @@ from qstore import dashboard
 from tests.support import postgres
 from tests.support.command import qstore as command
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
+
+
 PAGE = Path(__file__).parents[3] / "docs" / "postgresql.md"
 
 
@@ -86,7 +89,6 @@ def _create(url):
         connection.exec_driver_sql("CREATE TABLE public.mine ()")
 
 
-@pytest.mark.slow
 def test_the_commands_work_with_these_roles(shop, tmp_path):
     tasks, *urls = shop
     work(tasks, urls[0])

@@ -10,6 +10,9 @@ from sqlalchemy.orm import Session
 
 from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository
 
+pytestmark = pytest.mark.postgresql
+
+
 CALLS: dict[str, Any] = {
     "publish": lambda stores: stores["transport"].publish("g", "e"),
     "publish_many": lambda stores: stores["transport"].publish_many([("g", "e"), ("h", "e")]),

@@ -13,6 +13,8 @@ from qstore.backends.binds import same_database
 from qstore.backends.urls import of_file
 from tests.support.command import qstore as command
 
+pytestmark = pytest.mark.postgresql
+
 
 @pytest.mark.parametrize(
     ("text", "hosts", "ports"),
@@ -62,6 +64,7 @@ def target(url, tmp_path):
     return url.create(url.drivername, url.username, url.password, database=url.database, query=query)
 
 
+@pytest.mark.slow
 def test_stores_views_and_the_dashboard_find_the_primary(target):
     with qstore.LocalQueueRepository.open(target) as queue:
         queue.send("order 17")

@@ -11,6 +11,9 @@ from sqlalchemy import Connection, Engine, text
 from qstore.localkv import sweep
 from tests.support.shop import STORES, shop_on
 
+pytestmark = pytest.mark.postgresql
+
+
 EXPIRED = text("SELECT key FROM qstore_localkv_kv WHERE key LIKE 'expired%' ORDER BY key")
 
 

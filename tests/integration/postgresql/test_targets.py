@@ -19,6 +19,8 @@ from qstore import (
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 
+pytestmark = pytest.mark.postgresql
+
 
 @pytest.mark.parametrize(
     "target",

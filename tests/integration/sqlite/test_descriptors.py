@@ -131,6 +131,7 @@ print(touched)
 """
 
 
+@pytest.mark.slow
 def test_operations_open_and_change_the_file_only_through_sqlite(tmp_path: Path) -> None:
     """The test itself opens the file once at the end, to prove that it would have noticed this."""
     touched = output_of(AUDITED, tmp_path)
@@ -145,6 +146,7 @@ def _descriptors() -> int:
     return len(os.listdir(DESCRIPTORS))
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("make_engine", ENGINES.values(), ids=ENGINES)
 @only_linux
 def test_failing_calls_in_many_threads_leak_no_thread_and_no_descriptor(

@@ -206,6 +206,7 @@ def _result_of_intact_store(directory: Path, said: str) -> dict[str, object]:
     return answer
 
 
+@pytest.mark.slow
 @OPENED_WITH
 @only_unix("limit of the file size")
 def test_a_file_size_limit_raises_store_full_and_the_store_stays_intact(engine: str, tmp_path: Path) -> None:
@@ -222,6 +223,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         yield disk
 
 
+@pytest.mark.slow
 @OPENED_WITH
 @pytest.mark.parametrize("left", [40_000, 200_000, 700_000])
 def test_a_full_disk_raises_store_full_and_the_store_stays_intact(left: int, engine: str, small_disk: Path) -> None:
@@ -246,6 +248,7 @@ except QstoreError as error:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("left", [0, 4096, 12_288, 40_960])
 def test_a_new_store_on_a_full_disk_raises_store_full_and_can_be_opened_later(left: int, small_disk: Path) -> None:
     size = os.statvfs(small_disk)

@@ -12,7 +12,7 @@ from tests.support.situations import (
 )
 from tests.support.systems import only_unix
 
-pytestmark = only_unix("read-only directories")
+pytestmark = [pytest.mark.slow, only_unix("read-only directories")]
 
 UNPRIVILEGED = """
 import os, sqlite3, sys, tempfile

@@ -15,7 +15,7 @@ from tests.support.opening import qstore_engine
 from tests.support.situations import write_lock_held
 from tests.support.systems import only_unix
 
-pytestmark = only_unix("symbolic links for each user")
+pytestmark = [pytest.mark.slow, only_unix("symbolic links for each user")]
 
 
 @pytest.fixture

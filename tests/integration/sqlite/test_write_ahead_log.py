@@ -38,6 +38,7 @@ def _open_all(barrier: Barrier, directory: str, answers: multiprocessing.SimpleQ
         raise
 
 
+@pytest.mark.slow
 def test_twelve_processes_can_open_the_same_new_files_at_once(tmp_path: Path) -> None:
     spawn = CONTEXT
     barrier, answers = spawn.Barrier(PROCESSES), spawn.SimpleQueue()
@@ -104,6 +105,7 @@ except Exception as error:
 """
 
 
+@pytest.mark.slow
 @only_unix("file system `unix-dotfile` in SQLite")
 def test_a_file_without_support_for_wal_mode_is_refused(tmp_path: Path) -> None:
     """For example on a network drive, where SQLite has no shared memory.

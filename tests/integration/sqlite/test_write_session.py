@@ -49,6 +49,7 @@ def _orders(session: Session) -> list[str]:
     return list(session.scalars(select(Order.name)))
 
 
+@pytest.mark.slow
 @each_mode
 @each_way
 def test_a_write_session_blocks_other_writers_and_commits_at_its_end(host: HostDatabase, mode: str, way: str) -> None:
@@ -110,6 +111,7 @@ def test_counting_in_many_threads_loses_no_update(host: HostDatabase, mode: str)
     assert [int(kind) for (kind,) in published] == list(range(20))
 
 
+@pytest.mark.slow
 @each_mode
 @each_way
 @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt, StaleLease])
@@ -130,6 +132,7 @@ def test_an_error_rolls_back_and_is_raised(host: HostDatabase, mode: str, way: s
     assert write_lock.is_free(host.path)
 
 
+@pytest.mark.slow
 @each_mode
 @each_way
 def test_an_error_in_the_last_flush_rolls_back(host: HostDatabase, mode: str, way: str) -> None:

@@ -11,7 +11,10 @@ from qstore import AsyncLocalQueueRepository, mount
 from tests.support.databases import empty_database
 from tests.support.marks import on_postgresql
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.postgresql
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
 def test_a_burst_of_sends_finishes_after_close(url, driver):
     async def use():

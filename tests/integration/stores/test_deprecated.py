@@ -109,6 +109,7 @@ def test_a_place_has_found_and_tables(naming: Naming, tmp_path: Path) -> None:
             assert (found.complete, lost in found.lacking, "dead_letters" in found.added) == (False, True, False)
 
 
+@pytest.mark.slow
 def test_explain_has_the_time_of_an_expired_lease_under_both_keys(tmp_path: Path) -> None:
     with TransportRepository.open(tmp_path, clock=ManualClock()) as transport:
         transport.publish("g", Event(kind="k"))
@@ -152,6 +153,7 @@ with qstore.TransportRepository.open("transport.sqlite") as transport, qstore.Lo
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "attempt", "expired"), [("02f065f", 1, False), ("11ec57e", 2, True)])
 def test_a_lease_and_a_message_that_a_release_has_pickled_load_whole(
     release: str, attempt: int, expired: bool, tmp_path: Path

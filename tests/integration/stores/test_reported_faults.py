@@ -42,6 +42,7 @@ def test_asyncio_run_accepts_what_open_returns(kind: Any, tmp_path: Path) -> Non
     asyncio.run(store.close())
 
 
+@pytest.mark.timing
 def test_a_cancelled_write_session_does_not_wait_for_the_write_lock(tmp_path: Path) -> None:
     async def write(engine: Any) -> None:
         async with qstore.async_write_session(engine):
@@ -89,6 +90,7 @@ WRITES: dict[str, tuple[Any, str, Callable[[Any, int], object]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WRITES)
 def test_no_reported_write_is_lost_after_the_process_has_read_its_own_file(name: str, tmp_path: Path) -> None:
     """Closing any descriptor of a file releases all locks of the process. Another process can then delete the log."""

@@ -64,6 +64,7 @@ engine.dispose()
 """
 
 
+@pytest.mark.slow
 def test_the_sync_repositories_work_without_any_extra(tmp_path: Path) -> None:
     command = [sys.executable, "-W", "error", "-c", WITHOUT_EXTRAS, str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -192,5 +193,6 @@ print(logger.disabled, handler in logging.getLogger().handlers)
 """
 
 
+@pytest.mark.slow
 def test_the_trap_is_real_alembics_template_disables_the_applications_loggers(tmp_path: Path) -> None:
     assert output_of(TEMPLATE, tmp_path).split()[-2:] == ["True", "False"]

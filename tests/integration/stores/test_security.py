@@ -105,6 +105,7 @@ RUNS_TEXT = {"eval", "exec", "compile", "__import__"}
 RUNS_COMMANDS = {"system", "popen", "load_extension", "enable_load_extension"}
 
 
+@pytest.mark.slow
 def test_the_source_never_runs_stored_data() -> None:
     """The source uses no pickle, no eval and no shell commands. It imports only modules whose names are constants."""
     found = {source: list(_find_code_execution(ast.parse(source.read_text(encoding="utf-8")))) for source in SOURCES}

@@ -132,6 +132,7 @@ def test_no_command_prints_a_password_that_is_in_the_wrong_position(
     assert os.listdir() == ["data"]
 
 
+@pytest.mark.slow
 def test_tilde_is_the_home_directory(home: Path) -> None:
     send("~/data")
     send("sqlite:///~/data/localqueue.sqlite")
@@ -153,6 +154,7 @@ def test_a_store_in_a_directory_named_tilde_is_found(home: Path, caplog: pytest.
         open_view("~/data")
 
 
+@pytest.mark.postgresql
 @pytest.mark.parametrize(
     ("scheme", "query"),
     [
@@ -179,6 +181,8 @@ def test_asyncpg_does_not_drop_a_demand_for_security() -> None:
         open_async_engine(make_url(f"{SERVER}&channel_binding=require").set(drivername="postgresql+asyncpg"))
 
 
+@pytest.mark.slow
+@pytest.mark.postgresql
 def test_pgoptions_choose_the_schema_but_hide_no_store(monkeypatch: pytest.MonkeyPatch) -> None:
     url = postgres.empty_database()
     with postgres.connect(url) as connection:
@@ -208,6 +212,7 @@ def test_pgoptions_choose_the_schema_but_hide_no_store(monkeypatch: pytest.Monke
     postgres.drop(url)
 
 
+@pytest.mark.slow
 def test_a_session_with_binds_leads_to_the_engine_of_the_stores(tmp_path: Path) -> None:
     class Base(DeclarativeBase):
         pass
@@ -226,6 +231,7 @@ def test_a_session_with_binds_leads_to_the_engine_of_the_stores(tmp_path: Path) 
             open_view(session)
 
 
+@pytest.mark.postgresql
 @pytest.mark.slow
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
 def test_an_own_engine_does_not_listen_through_pgbouncer(url: URL, driver: str) -> None:

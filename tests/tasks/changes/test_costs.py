@@ -12,6 +12,8 @@ from qstore.tasks.changes import unseen
 from tests.support.application import Note
 from tests.tasks.changes.shop import Order, OrderLine, in_shop, line, order
 
+pytestmark = pytest.mark.slow
+
 
 @in_shop
 def test_writes_that_no_watch_needs_run_the_same_statements(shop):

@@ -15,6 +15,8 @@ from tests.support.conditions import wait_until
 from tests.tasks.changes.shop import Base, Order, in_shop, order, state
 from tests.tasks.running import in_session
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("end", ["rollback", "close"])
 @in_shop
@@ -150,6 +152,7 @@ def test_a_row_that_takes_a_value_of_a_deleted_row_comes_after_the_deletion(shop
 only_server = pytest.mark.parametrize("each_app", ["postgresql", "async postgresql"], indirect=True)
 
 
+@pytest.mark.postgresql
 @only_server
 @pytest.mark.parametrize("options", [{"unique": "key"}, {"queue": "orders", "group": "1"}], ids=["key", "group"])
 def test_the_commit_waits_for_a_transaction_that_holds_the_key_or_group(watched, options):
@@ -262,6 +265,7 @@ def test_a_call_does_not_send_itself_again(watched, run, atomic):
     assert watched.calls == [1]
 
 
+@pytest.mark.postgresql
 @only_server
 def test_the_rows_are_read_with_the_search_path_of_the_task(watched, run):
     record_states(watched)
