@@ -6,7 +6,6 @@ one, or gets the history and the result of an ended call.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -28,6 +27,21 @@ _SEQUENCE_ON_POSTGRESQL = """
            has_sequence_privilege(name, 'UPDATE') AS may_update
       FROM pg_get_serial_sequence(:table, :column) AS name"""
 
+# To a role without SELECT, a restarted sequence looks unused. `nextval` shows whether it is really behind.
+_ADVANCE_ON_POSTGRESQL = """
+    SELECT setval(name, :highest) FROM CAST(CAST(:name AS text) AS regclass) AS name WHERE nextval(name) <= :highest"""
+
+# SHOW CREATE TABLE omits the counter in the mode ANSI.
+_NEXT_ID_ON_MYSQL = """
+    SELECT auto_increment FROM information_schema.tables
+     WHERE table_schema = coalesce(:schema, database()) AND table_name = :table"""
+
+# MySQL would cache the counter for a day. MariaDB has no such cache, and skips these comments.
+_BYPASS_CACHE = (
+    "/*!80000 SET @qstore_expiry = @@information_schema_stats_expiry, information_schema_stats_expiry = 0 */"
+)
+_RESTORE_CACHE = "/*!80000 SET information_schema_stats_expiry = @qstore_expiry */"
+
 _HAS_SEQUENCE_IN_FILE = "SELECT 1 FROM sqlite_master WHERE name = :table AND sql LIKE '%AUTOINCREMENT%'"
 
 
@@ -39,14 +53,18 @@ class IdSequence:
     store: str
     table: str
     column: str
-    highest: int
+    highest: int = 0
     """The highest id that is in use."""
+
+    def last(self, connection: Connection) -> int | None:
+        """Return the id before the next one. None if the table has no sequence that the role may read."""
+        return _COUNTERS[connection.dialect.name].last(connection, self)
 
     def is_behind(self, connection: Connection) -> bool:
         """Whether new ids would be in use already. False if the table has no sequence that the role may read."""
         if self.highest <= 0:
             return False
-        last = _COUNTERS[connection.dialect.name].last(connection, self)
+        last = self.last(connection)
         return last is not None and last < self.highest
 
     def advance(self, connection: Connection) -> None:
@@ -100,7 +118,7 @@ def _advance_on_postgresql(connection: Connection, ids: IdSequence) -> None:
             f" Repair as the owner of the tables, or run GRANT UPDATE ON SEQUENCE {sequence.name} TO this role",
         )
     values = {"name": sequence.name, "highest": ids.highest}
-    connection.execute(text("SELECT setval(CAST(CAST(:name AS text) AS regclass), :highest)"), values)
+    connection.execute(text(_ADVANCE_ON_POSTGRESQL), values)
 
 
 def _on_postgresql(connection: Connection, ids: IdSequence) -> Row[Any]:
@@ -109,10 +127,14 @@ def _on_postgresql(connection: Connection, ids: IdSequence) -> Row[Any]:
 
 
 def _last_on_mysql(connection: Connection, ids: IdSequence) -> int:
-    """Read the definition of the table, because `information_schema` caches the counter for a day."""
-    _, definition = connection.exec_driver_sql(f"SHOW CREATE TABLE {ids.quoted_table(connection)}").one()
-    counter = re.search(r"AUTO_INCREMENT=(\d+)", definition)
-    return int(counter[1]) - 1 if counter else 0
+    values = {"schema": ids.naming.schema, "table": ids.naming.name(ids.store, ids.table)}
+    connection.exec_driver_sql(_BYPASS_CACHE)
+    try:
+        next_id = connection.scalar(text(_NEXT_ID_ON_MYSQL), values)
+    finally:
+        if not connection.invalidated:
+            connection.exec_driver_sql(_RESTORE_CACHE)
+    return int(next_id or 1) - 1
 
 
 def _advance_on_mysql(connection: Connection, ids: IdSequence) -> None:
@@ -151,17 +173,15 @@ def _sequence(connection: Connection, naming: Naming, store: str) -> IdSequence 
 
 
 def _highest_of_queue(connection: Connection, naming: Naming, store: str) -> int:
-    """Return the highest id of a queue's messages, dead letters and ended calls."""
+    """Return the highest id of a queue's messages, dead letters and ended calls, as far as the role may read them."""
     dialect = connection.dialect.name
-    ids = [
-        _highest(connection, naming.of(store, dialect)[table], ID_COLUMNS[store])
-        for table in ("messages", DEAD_LETTERS)
-    ]
+    tables = [naming.of(store, dialect)[table] for table in ("messages", DEAD_LETTERS)]
+    ids = [_highest(connection, table, ID_COLUMNS[store]) for table in tables if may_read(connection, table)]
     if found := mount_and_name(connection, naming, store):
         mount, queue = found
         for table in readable_tables_of_calls(connection, mount):
             ids.append(_highest(connection, mount.of(ACTIVITY.store, dialect)[table], "message_id", queue))
-    return max(ids)
+    return max(ids, default=0)
 
 
 def _highest(connection: Connection, table: str, column: str, queue: str | None = None) -> int:

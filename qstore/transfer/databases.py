@@ -8,12 +8,14 @@ from typing import NamedTuple
 from sqlalchemy import Engine
 
 from qstore import migrate
+from qstore.backends.backend import backend_of
 from qstore.backends.mysql.server import server_of
 from qstore.backends.sql import MYSQL_MILLISECONDS
 from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput
 from qstore.formats import later_tables
 from qstore.formats.naming import MYSQL
+from qstore.migrate.id_sequences import IdSequence
 from qstore.stores import LOCALQUEUE, TRANSPORT
 from qstore.transfer.contents import Line
 from qstore.transfer.statements import read_any_text, run
@@ -23,8 +25,6 @@ from qstore.transfer.tables import tables_of
 class Steps(NamedTuple):
     """How a transfer treats one kind of database. The stores are bound to the connection of the transfer."""
 
-    last_id: Callable[[StoreLocation], int]
-    """Returns the highest id that a queue has ever generated, also if its message was deleted."""
     lock: Callable[[StoreLocation], None]
     """Prepares a store of the target, and locks out other writers."""
     finish: Callable[[StoreLocation, int], None]
@@ -39,9 +39,14 @@ class Steps(NamedTuple):
     """Whether a connection can have several results that are not fetched yet."""
 
 
-def _last_id_in_file(place: StoreLocation) -> int:
-    name = place.naming.name(place.store, "messages")
-    return run(place, "SELECT max(seq) FROM sqlite_sequence WHERE name = :name", {"name": name}).scalar() or 0
+def read_last_id(place: StoreLocation) -> int:
+    """Return the highest id that a queue has ever generated, also if its message was deleted."""
+    with place.reading() as connection:
+        last_id = IdSequence(place.naming, place.store, "messages", place.kind.key).last(connection)
+    if last_id is None and backend_of(place.engine).has_roles_and_schemas:
+        grant = f"GRANT SELECT ON SEQUENCE {_sequence(place)} TO this role"
+        raise InvalidInput("source", f"this role may not read the sequence of {place.name}. Run {grant}")
+    return last_id or 0
 
 
 def _lock_file(place: StoreLocation) -> None:
@@ -58,10 +63,6 @@ def _finish_file(place: StoreLocation, last_id: int) -> None:
 
 def _sequence(place: StoreLocation) -> str:
     return str(run(place, f"SELECT pg_get_serial_sequence('{{messages}}', '{place.kind.key}')").scalar_one())
-
-
-def _last_id_on_postgresql(place: StoreLocation) -> int:
-    return run(place, f"SELECT max(last_value) FROM {_sequence(place)} WHERE is_called").scalar() or 0
 
 
 def _lock_on_postgresql(place: StoreLocation) -> None:
@@ -89,17 +90,8 @@ def _continue_later_ids(place: StoreLocation) -> None:
             run(place, f'SELECT setval({sequence}, max("{key.name}")) FROM {{{table.name}}} WHERE "{key.name}" > 0')
 
 
-_NEXT_ID = """SELECT auto_increment FROM information_schema.tables
-  WHERE table_schema = coalesce(:schema, database()) AND table_name = :name"""
-
 _SQL_BYTES = 4096
 """More than an INSERT of one row needs besides its texts and bytes."""
-
-
-def _last_id_on_mysql(place: StoreLocation) -> int:
-    run(place, "/*!80000 SET information_schema_stats_expiry = 0 */")  # MySQL would cache the number for a day
-    values = {"schema": place.naming.schema, "name": place.naming.name(place.store, "messages")}
-    return int(run(place, _NEXT_ID, values).scalar() or 1) - 1
 
 
 def _lock_on_mysql(place: StoreLocation) -> None:
@@ -122,7 +114,7 @@ def _check_size(place: StoreLocation, line: Line) -> None:
 
 
 def _finish_on_mysql(place: StoreLocation, last_id: int) -> None:
-    if last_id and last_id > _last_id_on_mysql(place):
+    if last_id and last_id > read_last_id(place):
         # ALTER TABLE … AUTO_INCREMENT would commit. InnoDB also remembers the id of a row that is deleted at once.
         [messages] = [each for each in tables_of(place.store) if each.name == "messages"]
         key, *others = messages.columns
@@ -135,7 +127,6 @@ def _finish_on_mysql(place: StoreLocation, last_id: int) -> None:
 
 
 _MYSQL = Steps(
-    _last_id_on_mysql,
     _lock_on_mysql,
     _finish_on_mysql,
     isolation_level="REPEATABLE READ",
@@ -145,9 +136,9 @@ _MYSQL = Steps(
 )
 
 _STEPS = {
-    "sqlite": Steps(_last_id_in_file, _lock_file, _finish_file),
+    "sqlite": Steps(_lock_file, _finish_file),
     # Under READ COMMITTED, each statement sees what was committed before the tables were locked.
-    "postgresql": Steps(_last_id_on_postgresql, _lock_on_postgresql, _finish_on_postgresql, "READ COMMITTED"),
+    "postgresql": Steps(_lock_on_postgresql, _finish_on_postgresql, "READ COMMITTED"),
     **dict.fromkeys(MYSQL, _MYSQL),
 }
 

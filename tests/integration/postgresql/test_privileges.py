@@ -158,3 +158,27 @@ def test_repair_moves_a_sequence_with_the_grants_and_otherwise_names_the_missing
         owner.execute(f"REVOKE UPDATE ON {sequence} FROM {application.username}")
         with pytest.raises(qstore.InvalidInput, match=f"GRANT UPDATE ON SEQUENCE public.{sequence}"):
             qstore.migrate.repair(engine, naming=tasks.stores.naming)
+
+
+def test_a_role_that_may_only_send_can_check_its_queue(shop):
+    tasks, application, _ = shop
+    role = application.username
+    with postgres.connect(postgres.server().set(database=application.database)) as owner:
+        owner.execute(
+            f"REVOKE ALL ON qstore_default_localqueue_messages, qstore_default_localqueue_dead_letters FROM {role}"
+        )
+        owner.execute(f"GRANT INSERT, SELECT (id) ON qstore_default_localqueue_messages TO {role}")
+    engine = create_engine(application, poolclass=NullPool)
+    assert qstore.migrate.check(engine, naming=tasks.stores.naming) == ()
+
+
+def test_repair_does_not_lower_a_restarted_sequence_that_its_role_cannot_select(shop):
+    tasks, application, _ = shop
+    engine = create_engine(application, poolclass=NullPool)
+    queue, sequence = tasks.repository(engine, "default"), "qstore_default_localqueue_messages_id_seq"
+    queue.send("first")
+    with postgres.connect(postgres.server().set(database=application.database)) as owner:
+        owner.execute(f"ALTER SEQUENCE {sequence} RESTART WITH 1000")
+        owner.execute(f"REVOKE SELECT ON SEQUENCE {sequence} FROM {application.username}")
+    qstore.migrate.repair(engine, naming=tasks.stores.naming)
+    assert queue.send("second") >= 1000
