@@ -1,11 +1,15 @@
-"""A clock with microseconds. Before Python 3.13, `time.time` on Windows moves only every 15.6 ms."""
+"""The clocks of this machine. Before Python 3.13, `time.time` on Windows moves only every 15.6 ms."""
 
 from __future__ import annotations
 
 import sys
 import time
 
-from qstore.common.clock import Clock
+
+def host_time() -> float:
+    """Return `time.time()`. This looks the function up at each call, because an application's test can replace it."""
+    return time.time()
+
 
 if sys.platform == "win32" and sys.version_info < (3, 13):
     import ctypes
@@ -15,7 +19,8 @@ if sys.platform == "win32" and sys.version_info < (3, 13):
 
     _read_clock = ctypes.WinDLL("kernel32").GetSystemTimePreciseAsFileTime
 
-    def _precise_time() -> float:
+    def precise_time() -> float:
+        """Return the time with microseconds, as Python 3.13 does."""
         coarse = time.time()
         units = ctypes.c_uint64()
         _read_clock(ctypes.byref(units))
@@ -23,12 +28,5 @@ if sys.platform == "win32" and sys.version_info < (3, 13):
         is_mocked = abs(precise - coarse) > 1  # the application's tests have replaced `time.time`
         return coarse if is_mocked else precise
 
-    def precise_clock() -> Clock:
-        """Return the clock that Python 3.13 uses."""
-        return _precise_time
-
 else:
-
-    def precise_clock() -> Clock:
-        """Return `time.time`."""
-        return time.time
+    precise_time = host_time
