@@ -97,8 +97,8 @@ class MySQLDatabase(EngineDatabase):
                 sleep(self._engine.dialect, random.uniform(0, delay))  # noqa: S311  avoids a second conflict
             if attempt.cleanup is not None:
                 cleanup, values = attempt.cleanup
-                with suppress(QstoreError, *ERRORS):
-                    self.write(cleanup, *values)
+                with suppress(QstoreError, *ERRORS):  # on a replica, `write` would take its error for a failover
+                    self._try(_Try(None), cleanup, values, is_write=True)
         except BaseException:
             if attempt.is_done:  # a signal handler has raised an exception
                 self.undo_interrupted(undo, attempt.result)
