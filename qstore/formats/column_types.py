@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import datetime
-from typing import Any
+from typing import Any, TypeVar
 
 from sqlalchemy import DateTime, String, Text
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.types import TypeEngine
+from typing_extensions import override
 
 from qstore.formats.mysql import EXACT
 from qstore.formats.naming import MYSQL
+
+T = TypeVar("T", bound=TypeEngine[Any])
 
 
 class ExactText(String):
@@ -32,9 +36,43 @@ def _compile_time(*_: Any, **__: Any) -> str:
     return "DATETIME(6)"
 
 
+class _Variants(dict[str, TypeEngine[Any]]):
+    """The variants of a type. SQLAlchemy finds those for MySQL, but they are not listed."""
+
+    def __init__(self, listed: Mapping[str, TypeEngine[Any]], on_mysql: TypeEngine[Any]) -> None:
+        super().__init__(listed)
+        self._on_mysql = on_mysql
+
+    def union(self, added: Mapping[str, TypeEngine[Any]]) -> _Variants:
+        """Return the variants with some more, for `with_variant`."""
+        return _Variants({**self, **added}, self._on_mysql)
+
+    def __bool__(self) -> bool:
+        return True
+
+    @override
+    def __contains__(self, dialect: object) -> bool:
+        return dialect in MYSQL or super().__contains__(dialect)
+
+    @override
+    def __getitem__(self, dialect: str) -> TypeEngine[Any]:
+        return self._on_mysql if dialect in MYSQL else super().__getitem__(dialect)
+
+
+def with_mysql_variant(usual: T, on_mysql: TypeEngine[Any]) -> T:
+    """Give a new type a variant for MySQL that Alembic does not see.
+
+    An application's column can take this type, for example from a foreign key. Alembic then writes the name of its
+    class and its listed variants into a revision, which does not import qstore. So these must be SQLAlchemy's own.
+    """
+    # SQLAlchemy has no public way to add a variant that it does not list.
+    usual._variant_mapping = _Variants(usual._variant_mapping, on_mysql)  # type: ignore[assignment]  # it acts as one
+    return usual
+
+
 def text(indexed: int | None = None) -> TypeEngine[str]:
     """Return the type of a text. `indexed`: its most characters on MySQL, where an indexed column needs a length."""
-    return Text().with_variant(ExactText(indexed), *MYSQL)
+    return with_mysql_variant(Text(), ExactText(indexed))
 
 
-TIME: TypeEngine[datetime] = DateTime(timezone=True).with_variant(Microseconds(), *MYSQL)
+TIME: TypeEngine[datetime] = with_mysql_variant(DateTime(timezone=True), Microseconds())
