@@ -214,7 +214,7 @@ def put_if_version(tx: Transaction, key: str, value: bytes, ttl: int | None, exp
 
 def increment(tx: Transaction, is_v2: bool, key: str, by: int, ttl: int | None) -> int:
     """Add to the number in a key, which is stored as decimal digits. Returns the sum."""
-    stored = _lock(tx, is_v2, key)
+    stored = _lock_latest(tx, is_v2, key)
     total = by
     expires_at = _expiry(stored.now, ttl)
     if stored.is_live:
@@ -274,14 +274,19 @@ def scan_after(tx: Transaction, prefix: str, after: bytes, limit: int) -> Items:
     return [(key.encode(), bytes(value)) for key, value in rows]
 
 
+def _lock_latest(tx: Transaction, is_v2: bool, key: str) -> _Stored:
+    """Lock a key, and read its latest row. If the key is missing, this leaves a placeholder."""
+    tx.change(ADD_PLACEHOLDER[is_v2], key=key)
+    return _Stored.of(tx.rows(GET_LOCKED, key=key)[0])
+
+
 def _lock(tx: Transaction, is_v2: bool, key: str) -> _Stored:
-    """Lock a key, and read its latest row. If the key is missing, this leaves a placeholder.
+    """As `_lock_latest`, for a conditional write.
 
     StoreBusy if the caller's snapshot has an older row. Its reads would never show why a condition has failed, so a
     loop of `get` and `compare_and_set` would not end.
     """
-    tx.change(ADD_PLACEHOLDER[is_v2], key=key)
-    stored = _Stored.of(tx.rows(GET_LOCKED, key=key)[0])
+    stored = _lock_latest(tx, is_v2, key)
     if not tx.is_own:
         in_snapshot = tx.row(GET, key=key)
         if in_snapshot is None or _Stored.of(in_snapshot).entry != stored.entry:

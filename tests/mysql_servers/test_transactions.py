@@ -49,7 +49,6 @@ CONDITIONAL_WRITES = {
     "if_not_exists": lambda kv: kv.put("key", b"mine", if_not_exists=True),
     "compare_and_set": lambda kv: kv.compare_and_set("key", b"old", b"mine"),
     "delete": lambda kv: kv.delete("key", if_value=b"old"),
-    "increment": lambda kv: kv.increment("key"),
 }
 
 
@@ -64,6 +63,18 @@ def test_conditional_write_raises_if_its_key_is_newer_than_the_snapshot(engine, 
         CONDITIONAL_WRITES[write](stores.localkv(session))
     session.commit()
     assert stores.localkv(engine).get("key") == b"7"
+
+
+@pytest.mark.parametrize("old", [None, b"1"])
+def test_increment_adds_to_a_key_that_is_newer_than_the_snapshot(engine, session, old):
+    if refuses_newer_rows(engine):
+        pytest.skip("innodb_snapshot_isolation refuses such writes")
+    if old:
+        stores.localkv(engine).put("key", old)
+    take_snapshot(session)
+    stores.localkv(engine).put("key", b"7")
+    assert stores.localkv(session).increment("key") == 8
+    assert stores.localkv(session).get("key") == b"8"
 
 
 def test_under_read_committed_a_conditional_write_sees_the_latest_value(engine):
