@@ -22,6 +22,9 @@ TIDY_CHANCE = 0.02
 """The chance that a claimed or deleted message is followed by the deletion of empty groups."""
 
 MOST_TIDIED = 500
+"""The groups that one pass of `tidy` reads."""
+
+MOST_ROUNDS = 20
 
 
 class Group(NamedTuple):
@@ -86,15 +89,29 @@ def tidy_sometimes(tx: Transaction, messages: int) -> None:
 
 def tidy(tx: Transaction) -> None:
     """Delete the empty groups whose turn no longer matters: no waiting group is before them, or they are old."""
+    for _ in range(MOST_ROUNDS):
+        # Groups that were never claimed come first. While they wait, the second pass finds the groups behind them.
+        candidates = {*_needless_groups(tx, claimed_after=-1), *_needless_groups(tx, claimed_after=0)}
+        deleted = _delete_empty(tx, sorted(candidates))
+        if deleted < MOST_TIDIED:
+            return
+
+
+def _needless_groups(tx: Transaction, claimed_after: float) -> list[bytes]:
     candidates = []
     is_behind_waiting_group = False
-    for group_id, age, has_message in tx.rows(statements.OLDEST_TURNS, limit=MOST_TIDIED):
+    for group_id, age, has_message in tx.rows(statements.OLDEST_TURNS, after=claimed_after, limit=MOST_TIDIED):
         if has_message:
             is_behind_waiting_group = True
         elif age > REMEMBERED or not is_behind_waiting_group:
             candidates.append(group_id)
+    return candidates
+
+
+def _delete_empty(tx: Transaction, candidates: Sequence[bytes]) -> int:
+    """Delete the groups that are still empty, and that no other transaction has locked. Returns their number."""
     if not candidates:
-        return
+        return 0
     without_publisher = [group_id for (group_id,) in tx.rows(statements.TRY_GROUP_IDS, keys=listed(candidates))]
     locked = lock(tx, without_publisher, statements.TRY_GROUPS)
     refilled = {group_id for (group_id,) in tx.rows(statements.LOCK_MESSAGES_OF_GROUPS, keys=listed(locked))}
@@ -102,3 +119,4 @@ def tidy(tx: Transaction) -> None:
     if empty:
         tx.change(statements.DELETE_GROUPS, keys=listed(empty))
         tx.change(statements.DELETE_GROUP_IDS, keys=listed(empty))
+    return len(empty)

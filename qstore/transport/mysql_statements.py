@@ -140,7 +140,7 @@ REDRIVE = Statement(f"INSERT INTO {{messages}} (seq, group_id, event) SELECT seq
 
 OLDEST_TURNS = Statement(f"""
     SELECT group_id, {NOW} - last_claimed_at, {_HAS_MESSAGE} FROM {_IN_TURN}
-     WHERE parked_until = 0 AND {_IS_FREE} ORDER BY last_claimed_at, head LIMIT :limit
+     WHERE parked_until = 0 AND last_claimed_at > :after AND {_IS_FREE} ORDER BY last_claimed_at, head LIMIT :limit
 """)
 
 TRY_GROUP_IDS = Statement(f"SELECT i.group_id FROM {_GROUP_IDS} {for_update('i')} SKIP LOCKED")
