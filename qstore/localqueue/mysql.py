@@ -3,6 +3,7 @@
 Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
 
 An UPDATE of one table evaluates its assignments from left to right, and each sees the new values of the earlier ones.
+Without the client flag FOUND_ROWS, it counts no row whose values stay the same. So a count of 0 needs a second look.
 """
 
 from __future__ import annotations
@@ -123,7 +124,9 @@ RELEASE = Statement(f"""
 
 MAKE_DUE = Statement(f"UPDATE {_LISTED} SET visible_at = {NOW}, ready = true WHERE {_STATE} = 'delayed'")
 
-REWRITE = Statement("UPDATE {messages} SET payload_type = :type, payload_data = :data WHERE id = :id AND attempt = 0")
+LOCK_UNDELIVERED = Statement("SELECT 1 FROM {messages} WHERE id = :id AND attempt = 0 FOR UPDATE")
+
+REWRITE = Statement("UPDATE {messages} SET payload_type = :type, payload_data = :data WHERE id = :id")
 
 PURGE = Statement("DELETE FROM {messages}")
 
@@ -244,7 +247,7 @@ def nack(tx: Transaction, receipt: Receipt, delay: int, must_exist: bool = False
     """Make a message visible again after a delay, if it still has this receipt."""
     id, uuid = receipt
     changed = tx.change(HIDE, id=id, receipt=uuid, hidden=delay, is_nack=True)
-    if not changed:
+    if not changed and not _has_receipt(tx, receipt):
         _raise_if_stale(tx, id, "nack", or_gone=must_exist)
 
 
@@ -252,7 +255,7 @@ def extend(tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
     """Hide a message for longer, if it still has this receipt. StaleReceipt also if the message is gone."""
     id, uuid = receipt
     changed = tx.change(HIDE, id=id, receipt=uuid, hidden=visibility_timeout, is_nack=False)
-    if not changed:
+    if not changed and not _has_receipt(tx, receipt):
         _raise_if_stale(tx, id, "extend", or_gone=True)
 
 
@@ -261,14 +264,15 @@ def extend_strictly(tx: Transaction, receipt: Receipt, visibility_timeout: int) 
     id, uuid = receipt
     changed = tx.change(HIDE_HELD, id=id, receipt=uuid, hidden=visibility_timeout, is_nack=False)
     if not changed:
-        raise not_held_error(id, "extend", exists=lock_message(tx, id))
+        locked = _lock(tx, [id])
+        if locked.get(id) != _Locked(uuid, is_held=True):
+            raise not_held_error(id, "extend", exists=id in locked)
 
 
 def dead_letter(tx: Transaction, receipt: Receipt, reason: str, must_exist: bool = False) -> None:
     """Move a message to the dead letters, if it still has this receipt."""
-    id, uuid = receipt
-    message = _lock(tx, [id]).get(id)
-    if message is None or message.receipt != uuid:
+    id, _ = receipt
+    if not _has_receipt(tx, receipt):
         _raise_if_stale(tx, id, "dead_letter", or_gone=must_exist)
         return
     tx.change(ADD_LETTER, id=id, letter_id=shared.free_letter_id(tx, "id", id), reason=reason)
@@ -327,7 +331,10 @@ def make_due(tx: Transaction, ids: Sequence[int]) -> int:
 
 def rewrite(tx: Transaction, id: int, payload_type: str, payload_data: str) -> bool:
     """Replace the payload of a message that waits for its first delivery. Returns whether it was replaced."""
-    return tx.change(REWRITE, id=id, type=payload_type, data=payload_data) > 0
+    if tx.row(LOCK_UNDELIVERED, id=id) is None:
+        return False
+    tx.change(REWRITE, id=id, type=payload_type, data=payload_data)
+    return True
 
 
 def delete(tx: Transaction, id: int) -> bool:
@@ -351,6 +358,13 @@ def _lock(tx: Transaction, ids: Sequence[int]) -> dict[int, _Locked]:
         for id, receipt, is_held in tx.rows(LOCK, keys=keys):
             locked[id] = _Locked(receipt, bool(is_held))
     return locked
+
+
+def _has_receipt(tx: Transaction, receipt: Receipt) -> bool:
+    """Lock a message, and return whether it exists and has this receipt."""
+    id, uuid = receipt
+    message = _lock(tx, [id]).get(id)
+    return message is not None and message.receipt == uuid
 
 
 def _delete(tx: Transaction, ids: Sequence[int]) -> int:

@@ -244,7 +244,10 @@ def rewrite(tx: Transaction, seq: int, event: str) -> bool:
     group = _lock_with_groups(tx, [seq]).get(seq)
     if group is None or group.ended_deliveries(seq):
         return False
-    return tx.change(statements.REWRITE, seq=seq, event=event) > 0
+    if tx.row(statements.LOCK_UNCLAIMED, seq=seq) is None:
+        return False
+    tx.change(statements.REWRITE, seq=seq, event=event)
+    return True
 
 
 def delete(tx: Transaction, seq: int) -> bool:

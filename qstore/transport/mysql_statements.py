@@ -119,7 +119,9 @@ FREE_GROUPS = Statement(f"UPDATE {_GROUPS} SET holder = NULL, until = NULL, park
 
 DELETE = Statement(f"DELETE m FROM {_MESSAGES}")
 
-REWRITE = Statement(f"UPDATE {{messages}} SET event = :event WHERE seq = :seq AND NOT {states.has_worker()}")
+LOCK_UNCLAIMED = Statement(f"SELECT 1 FROM {{messages}} WHERE seq = :seq AND NOT {states.has_worker()} FOR UPDATE")
+
+REWRITE = Statement("UPDATE {messages} SET event = :event WHERE seq = :seq")
 
 PEEKED = f"""seq, group_id, {states.attempts(states.ENDED_ATTEMPTS["mysql"])},
     {states.in_transport(NOW)} = 'in flight', event"""
