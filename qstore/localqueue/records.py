@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import json
+from collections.abc import Callable
+from dataclasses import dataclass, field, fields, replace
 from functools import partial
-from typing import Any
+from typing import Any, Generic
+
+from pydantic import TypeAdapter
+from typing_extensions import override
 
 from qstore.deprecated import old_pickles
 from qstore.errors import UndecodablePayload
-from qstore.queues.records import QueuedMessage
-from qstore.serialization import as_text, decode_json
+from qstore.queues.records import PayloadT, QueuedMessage
+from qstore.serialization import as_text, decode, decode_json
 
 
 @old_pickles(previous_lease_expired=False, _enqueued_at=None)
 @dataclass(frozen=True, slots=True)
-class ReceivedMessage:
+class ReceivedMessage(Generic[PayloadT]):
     """A received message. Pass it, or its `receipt_handle`, to `ack`, `nack` or `extend`.
 
     Attributes:
@@ -44,9 +49,35 @@ class ReceivedMessage:
         return as_text(self.id, self._data)
 
     @property
-    def payload(self) -> Any:
+    def payload(self) -> PayloadT:
         """The decoded payload. UndecodablePayload if it cannot be decoded. You can still ack or nack the message."""
-        return _decode_payload(self.id, self._type, self._data)
+        payload: PayloadT = _decode_payload(self.id, self._type, self._data)
+        return payload
+
+
+@dataclass(frozen=True, slots=True)
+class TypedMessage(ReceivedMessage[PayloadT]):
+    """A message that a typed queue has received."""
+
+    _adapter: TypeAdapter[PayloadT] | None = field(default=None, repr=False, compare=False)
+
+    @property
+    @override
+    def payload(self) -> PayloadT:
+        payload: PayloadT = _decode_payload(self.id, self._type, self._data, self._adapter)
+        return payload
+
+
+def typed_received(message: ReceivedMessage, adapter: TypeAdapter[PayloadT]) -> ReceivedMessage[PayloadT]:
+    """Return the same message, with a payload that is validated when it is read."""
+    values = {part.name: getattr(message, part.name) for part in fields(message)}
+    return TypedMessage(**values, _adapter=adapter)
+
+
+def typed_queued(message: QueuedMessage, adapter: TypeAdapter[PayloadT]) -> QueuedMessage[PayloadT]:
+    """As `typed_received`, for a result of `queued_message`."""
+    decode_payload: Callable[..., PayloadT] = message._decode
+    return replace(message, _decode=partial(decode_payload, adapter=adapter))
 
 
 def queued_message(id: int, attempts: int, is_in_flight: bool, payload_type: bytes, data: bytes) -> QueuedMessage:
@@ -54,11 +85,12 @@ def queued_message(id: int, attempts: int, is_in_flight: bool, payload_type: byt
     return QueuedMessage(id, None, attempts, bool(is_in_flight), partial(_decode_payload, id, payload_type, data))
 
 
-def _decode_payload(id: int, payload_type: bytes, data: bytes) -> Any:
+def _decode_payload(id: int, payload_type: bytes, data: bytes, adapter: TypeAdapter[Any] | None = None) -> Any:
     if payload_type == b"text":
-        return as_text(id, data)
+        text = as_text(id, data)
+        return text if adapter is None else decode(id, json.dumps(text, ensure_ascii=False).encode(), adapter)
     if payload_type == b"json":
-        return decode_json(id, data)
+        return decode_json(id, data) if adapter is None else decode(id, data, adapter)
     raise UndecodablePayload(
         f"message {id}: expected payload type json or text, found {payload_type.decode(errors='replace')!r}",
         id=id,

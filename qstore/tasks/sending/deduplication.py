@@ -19,7 +19,7 @@ from qstore.calls.readiness import is_alive
 from qstore.calls.stored import CallId, CallPayload, StoredCall
 from qstore.calls.stores import CallStores
 from qstore.calls.superseding import note_latest
-from qstore.localkv.repository import LONGEST_KEY
+from qstore.localkv.arguments import LONGEST_KEY
 from qstore.localqueue import LocalQueueRepository
 from qstore.queues.internals import internals
 from qstore.tasks.sending.message import OutgoingMessage

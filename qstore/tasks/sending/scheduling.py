@@ -22,7 +22,7 @@ from qstore.calls.stored import Fields
 from qstore.calls.stores import CallStores
 from qstore.common.validation import Seconds, check_text
 from qstore.errors import InvalidInput, InvalidType, short_repr
-from qstore.localkv.repository import LONGEST_KEY as LONGEST_STORED_KEY
+from qstore.localkv.arguments import LONGEST_KEY as LONGEST_STORED_KEY
 from qstore.tasks.binds import check_bind, in_transaction, on_bind, sync_session
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sending.message import OutgoingMessage
