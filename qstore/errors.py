@@ -10,6 +10,9 @@ QstoreError                      .code, and data as attributes
 │   ├── InvalidType              also a TypeError
 │   └── PayloadTooLarge          size, limit
 ├── UndecodablePayload           id, raw
+├── UndecodableValue             key, raw
+├── LockTimeout                  also a TimeoutError
+├── LockLost                     a lock has ended before its release
 ├── BackendUnsupported           names the extra to install or the version needed
 ├── NotFinished                  also a TimeoutError
 ├── CallFailed                   state, error
@@ -30,6 +33,8 @@ __all__ = [
     "FormatError",
     "InvalidInput",
     "InvalidType",
+    "LockLost",
+    "LockTimeout",
     "PayloadTooLarge",
     "QstoreError",
     "StaleLease",
@@ -37,6 +42,7 @@ __all__ = [
     "StoreBusy",
     "StoreFull",
     "UndecodablePayload",
+    "UndecodableValue",
 ]
 
 
@@ -169,6 +175,26 @@ class UndecodablePayload(QstoreError):
         super().__init__(message)
         self.id = id
         self.raw = raw
+
+
+class UndecodableValue(QstoreError):
+    """The stored value of a key does not fit the type of `TypedKeys`. The value stays.
+
+    `key`: the key, without the prefix. `raw`: the stored bytes.
+    """
+
+    def __init__(self, message: str, *, key: str, raw: bytes) -> None:
+        super().__init__(message)
+        self.key = key
+        self.raw = raw
+
+
+class LockTimeout(QstoreError, TimeoutError):
+    """A lock was not free in time."""
+
+
+class LockLost(QstoreError):
+    """A lock has ended before its release, so another owner may have had it meanwhile."""
 
 
 class BackendUnsupported(QstoreError):

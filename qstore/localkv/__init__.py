@@ -2,9 +2,20 @@
 
 from qstore.common.lazy import load_on_use
 from qstore.localkv.async_repository import AsyncLocalKvRepository
+from qstore.localkv.locks import AsyncLock, Lock
 from qstore.localkv.records import KeyEntry, ScanPage
 from qstore.localkv.repository import LocalKvRepository
+from qstore.localkv.typed import AsyncTypedKeys, TypedKeys
 
-__all__ = ["AsyncLocalKvRepository", "KeyEntry", "LocalKvRepository", "ScanPage"]
+__all__ = [
+    "AsyncLocalKvRepository",
+    "AsyncLock",
+    "AsyncTypedKeys",
+    "KeyEntry",
+    "LocalKvRepository",
+    "Lock",
+    "ScanPage",
+    "TypedKeys",
+]
 
 load_on_use(__name__)

@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Self
+from typing import Self, TypeVar
+
+from pydantic import TypeAdapter
 
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.aio.database import open_database
 from qstore.backends.sqlite.file import Durability
 from qstore.backends.urls import FileBackend, Target, of_store, with_async_driver
 from qstore.common.clock import Clock
+from qstore.common.validation import Seconds, adapter_for, check_text
 from qstore.deprecated import old_keywords
 from qstore.formats.naming import Naming
+from qstore.localkv.arguments import format_to_create
+from qstore.localkv.locks import AsyncLock
 from qstore.localkv.pages import decode_keys
-from qstore.localkv.repository import LocalKvRepository, format_to_create
+from qstore.localkv.repository import LocalKvRepository
+from qstore.localkv.typed import AsyncTypedKeys
 from qstore.repository import AsyncRepository, Opening, awaited
 from qstore.repository.open_store import open_async
+
+T = TypeVar("T")
 
 
 class AsyncLocalKvRepository(AsyncRepository):
@@ -71,11 +79,23 @@ class AsyncLocalKvRepository(AsyncRepository):
     put_many = awaited(LocalKvRepository.put_many)
     increment = awaited(LocalKvRepository.increment)
     delete = awaited(LocalKvRepository.delete)
+    pop = awaited(LocalKvRepository.pop)
+    touch = awaited(LocalKvRepository.touch)
+    delete_many = awaited(LocalKvRepository.delete_many)
+    delete_prefix = awaited(LocalKvRepository.delete_prefix)
     scan_prefix = awaited(LocalKvRepository.scan_prefix)
 
     def iter_prefix(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
         """As `LocalKvRepository.iter_prefix`, for `async for`."""
         return self._walk(self._sync._prefix(prefix))
+
+    def typed(self, value_type: type[T] | TypeAdapter[T], *, prefix: str = "") -> AsyncTypedKeys[T]:
+        """As `LocalKvRepository.typed`. This method is not awaited."""
+        return AsyncTypedKeys(self, adapter_for(value_type, "value_type"), check_text("prefix", prefix, or_empty=True))
+
+    def lock(self, name: str, *, ttl: Seconds = 30, wait: Seconds | None = None) -> AsyncLock:
+        """As `LocalKvRepository.lock`, for `async with`. This method is not awaited."""
+        return AsyncLock(self, name, ttl, wait)
 
     purge_expired = awaited(LocalKvRepository.purge_expired)
     _next_part = awaited(LocalKvRepository._next_part)

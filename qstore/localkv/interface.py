@@ -1,4 +1,4 @@
-"""The operations of the key-value store. The modules `sqlite` and `postgresql` implement these functions.
+"""The operations of the key-value store. The modules `sqlite`, `postgresql` and `mysql` implement these functions.
 
 Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
 """
@@ -100,6 +100,21 @@ class LocalKvOperations(Protocol):
 
     def delete_if_version(self, tx: Transaction, key: str, expected: str, until: int | None) -> bool:
         """Delete a key on the same condition as `put_if_version`. Returns whether it was deleted."""
+
+    def pop(self, tx: Transaction, key: str) -> bytes | None:
+        """Delete a key. Returns its value if it was live."""
+
+    def touch(self, tx: Transaction, is_v2: bool, key: str, ttl: int | None) -> bool:
+        """Set the expiry of a key if it is live. Returns whether it was live."""
+
+    def replace_value(self, tx: Transaction, is_v2: bool, key: str, value: bytes, expected: bytes) -> bool:
+        """As `put_if_value`, but the key keeps its expiry."""
+
+    def delete_many(self, tx: Transaction, keys: Sequence[str]) -> int:
+        """Delete keys. Returns how many of them were live."""
+
+    def keys_from(self, tx: Transaction, prefix: str, start: bytes, limit: int) -> list[bytes]:
+        """Return the keys with a prefix from `start` on, sorted. This includes expired keys."""
 
     def purge_expired(self, tx: Transaction) -> int:
         """Delete all expired keys. Returns their number."""

@@ -55,6 +55,16 @@ OVERWRITE = variants(
 
 DELETE = Statement("DELETE FROM {kv} WHERE `key` = :key")
 
+TOUCH = variants("UPDATE {kv} SET expires_at = :expires_at<v2>, version = :version</v2> WHERE `key` = :key")
+
+LOCK_MANY = Statement(f"SELECT {_IS_LIVE} FROM {_LISTED} {for_update('e')}")
+
+DELETE_MANY = Statement(f"DELETE e FROM {_LISTED}")
+
+KEYS_FROM = Statement("""
+    SELECT e.key FROM {kv} AS e FORCE INDEX (PRIMARY) WHERE e.key >= :start AND e.key < :end ORDER BY e.key LIMIT :limit
+""")
+
 ALL_EXPIRED = Statement(f"SELECT `key` FROM {{kv}} WHERE expires_at <= {NOW}")
 
 FIRST_EXPIRED = Statement(f"{ALL_EXPIRED.text} ORDER BY expires_at LIMIT :limit")
@@ -86,6 +96,12 @@ def _put(*, is_v2: bool, has_row_alias: bool) -> Statement:
 def _put_many(*, is_v2: bool, has_row_alias: bool) -> BatchStatement:
     upsert = _overwrite_existing(is_v2=is_v2, has_row_alias=has_row_alias)
     return BatchStatement(f"INSERT INTO {{kv}} VALUES <rows> {upsert}", "(%s, %s, %s, %s)" if is_v2 else "(%s, %s, %s)")
+
+
+@cache
+def _add_placeholders(*, is_v2: bool) -> BatchStatement:
+    row = f"(%s, '', {PLACEHOLDER_EXPIRY}, '')" if is_v2 else f"(%s, '', {PLACEHOLDER_EXPIRY})"
+    return BatchStatement("INSERT INTO {kv} VALUES <rows> ON DUPLICATE KEY UPDATE `key` = `key`", row)
 
 
 class _Stored(NamedTuple):
@@ -251,6 +267,49 @@ def delete_if_version(tx: Transaction, key: str, expected: str, until: int | Non
         return False
     tx.change(DELETE, key=key)
     return True
+
+
+def pop(tx: Transaction, key: str) -> bytes | None:
+    """Delete a key. Returns its value if it was live."""
+    stored = _lock_latest(tx, has_versions(tx), key)
+    tx.change(DELETE, key=key)
+    return stored.value if stored.is_live else None
+
+
+def touch(tx: Transaction, is_v2: bool, key: str, ttl: int | None) -> bool:
+    """Set the expiry of a key if it is live. Returns whether it was live."""
+    stored = _lock_latest(tx, is_v2, key)
+    if stored.is_live:
+        tx.change(TOUCH[is_v2], key=key, expires_at=_expiry(stored.now, ttl), version=uuid4().hex)
+    else:
+        tx.change(DELETE, key=key)
+    return stored.is_live
+
+
+def replace_value(tx: Transaction, is_v2: bool, key: str, value: bytes, expected: bytes) -> bool:
+    """As `put_if_value`, but the key keeps its expiry."""
+    stored = _lock_existing(tx, is_v2, key)
+    if not stored.has_value(expected):
+        return False
+    _overwrite(tx, is_v2, key, value, stored.expires_at)
+    return True
+
+
+def delete_many(tx: Transaction, keys: Sequence[str]) -> int:
+    """Delete keys. Returns how many of them were live."""
+    if not tx.is_own:  # qstore's own transactions lock no gaps
+        on_mysql(tx).change_many(_add_placeholders(is_v2=has_versions(tx)), [(key,) for key in sorted(set(keys))])
+    count = 0
+    for part in in_parts(_encoded(keys)):
+        count += sum(is_live for (is_live,) in tx.rows(LOCK_MANY, keys=part))
+        tx.change(DELETE_MANY, keys=part)
+    return count
+
+
+def keys_from(tx: Transaction, prefix: str, start: bytes, limit: int) -> list[bytes]:
+    """Return the keys with a prefix from `start` on, sorted. This includes expired keys."""
+    rows = tx.rows(KEYS_FROM, start=start.decode(), end=first_after(prefix) or NO_END, limit=limit)
+    return [key.encode() for (key,) in rows]
 
 
 def purge_expired(tx: Transaction) -> int:

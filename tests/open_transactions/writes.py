@@ -93,6 +93,11 @@ def write_keys(app, session, call):
     kv.increment("requests")
     kv.compare_and_set(f"cart {call.name}", None, b"1")
     kv.delete(f"cart {call.name}")
+    kv.typed(int).update("requests", lambda count: count + 1)
+    kv.touch("requests", 60)
+    kv.pop(call.name)
+    kv.delete_many([call.name, "requests"])
+    kv.delete_prefix("q")  # the keys of the calls must stay, and stay unlocked
     kv.purge_expired()
 
 

@@ -40,16 +40,20 @@ class EventLoop:
 
         class Awaiting:
             def __getattr__(self, name: str) -> Any:
-                return loop._awaiting(getattr(repository, name))
+                found = getattr(repository, name)
+                if name in ("typed", "lock"):
+                    return lambda *args, **kwargs: loop.sync(found(*args, **kwargs))
+                return loop._awaiting(found) if callable(found) else found
 
             def __repr__(self) -> str:
                 return repr(repository)
 
             def __enter__(self) -> Any:
+                loop.run(repository.__aenter__())
                 return self
 
-            def __exit__(self, *_: object) -> None:
-                self.close()
+            def __exit__(self, *error: object) -> None:
+                loop.run(repository.__aexit__(*error))
 
         return cast(Any, Awaiting())
 

@@ -241,7 +241,7 @@ def _committing(repository: Any, transaction: Any) -> Any:
                     transaction.rollback()
                     raise
                 transaction.commit()
-                return result
+                return _committing(result, transaction) if name == "typed" else result
 
             return call
 

@@ -98,7 +98,7 @@ class MySQLDatabase(EngineDatabase):
             if attempt.cleanup is not None:
                 cleanup, values = attempt.cleanup
                 with suppress(QstoreError, *ERRORS):  # on a replica, `write` would take its error for a failover
-                    self._try(_Try(None), cleanup, values, is_write=True)
+                    self._try(_Try[object](None), cleanup, values, is_write=True)
         except BaseException:
             if attempt.is_done:  # a signal handler has raised an exception
                 self.undo_interrupted(undo, attempt.result)

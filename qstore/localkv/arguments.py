@@ -1,0 +1,83 @@
+"""The limits, defaults and checks of the localkv's arguments."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from qstore.common.validation import Seconds, check_choice, ttl_milliseconds
+from qstore.deprecated import warn
+from qstore.errors import InvalidInput, InvalidType, short_repr
+from qstore.formats import Format, formats_of
+from qstore.localkv import writing
+
+LONGEST_KEY = 512
+"""The most bytes of UTF-8 in a key."""
+
+OWN_PREFIX = "qstore:"
+"""Locks and tasks keep their keys under this prefix."""
+
+LARGEST_VALUE = 16 * 1024 * 1024
+
+LARGEST_PORTABLE_VALUE = 24_576
+
+Value = bytes | bytearray | memoryview
+
+_PORTABLE_KEY = re.compile(r"[A-Za-z0-9\-_:.]*")
+
+
+class _Default:
+    """The default of an argument. It differs from an explicit None."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __repr__(self) -> str:
+        return self._name
+
+
+ANY_VALUE: Any = _Default("ANY_VALUE")
+
+ANY_VERSION: Any = _Default("ANY_VERSION")
+
+KEEP_EXPIRY: Any = _Default("KEEP_EXPIRY")
+
+
+def warn_of_no_condition(method: str, new: str) -> None:
+    """Warn that `if_value=None` is deprecated."""
+    warn(
+        f"{method}(if_value=None)",
+        f"it sets no condition. If None means that the key is absent, use compare_and_set(key, old, {new})."
+        " Otherwise, omit if_value",
+    )
+
+
+def check_portable(field: str, key: str) -> None:
+    """Refuse a key that another implementation of the format would refuse."""
+    if not _PORTABLE_KEY.fullmatch(key):
+        raise InvalidInput(field, f"expected only a-z A-Z 0-9 - _ : . (portable=True), found {short_repr(key)}")
+
+
+def check_ttl(ttl: Seconds | None) -> int | None:
+    """Return a `ttl` in milliseconds."""
+    return None if ttl is None else ttl_milliseconds("ttl", ttl)
+
+
+def check_token(token: str, *, has_other_condition: bool) -> None:
+    """Check the argument `if_version`."""
+    if token is None:
+        raise InvalidInput(
+            "if_version",
+            "expected the version that get_entry returned, found None. To create a key, use if_not_exists=True. In the"
+            f" format localkv.v1, keys have no versions. {writing.MIGRATION}",
+        )
+    if not isinstance(token, str):
+        raise InvalidType.of("if_version", token, "str, the version that get_entry returned")
+    if has_other_condition:
+        raise InvalidInput("if_version", "expected only one of if_version, if_value and if_not_exists")
+
+
+def format_to_create(marker: str) -> Format:
+    """Return the format that the argument `format` of `open` names."""
+    formats = formats_of("localkv")
+    return formats[check_choice("format", marker, formats)]

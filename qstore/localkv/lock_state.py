@@ -1,0 +1,145 @@
+"""The rules of a lock, which the sync and the async class share. This module runs no statement."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import math
+import os
+import random
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from secrets import token_hex
+from typing import Any
+
+from qstore.backends.database.errors import in_one_line
+from qstore.common.validation import Seconds, check_text, seconds
+from qstore.errors import InvalidInput, LockLost, LockTimeout, QstoreError
+from qstore.localkv.arguments import LONGEST_KEY, OWN_PREFIX
+from qstore.repository import joins_transaction, owns_connections, with_dedicated_pool
+
+LOCK_PREFIX = f"{OWN_PREFIX}lock:"
+LONGEST_NAME = LONGEST_KEY - len(LOCK_PREFIX)
+
+FIRST_PAUSE = 0.002
+LONGEST_PAUSE = 0.2
+
+log = logging.getLogger("qstore.lock")
+
+
+class Hold:
+    """One ownership of a lock, from the attempt to take it until its release."""
+
+    def __init__(self, name: str, ttl: float, localkv: Any) -> None:
+        self._name = name
+        self._ttl = ttl
+        self._valid_until = -math.inf
+        self._error: Exception | None = None
+        self.value = json.dumps({"token": token_hex(16), "host": socket.gethostname(), "pid": os.getpid()}).encode()
+        self.has_own_pool = not owns_connections(localkv)
+        self.kv = with_dedicated_pool(localkv) if self.has_own_pool else localkv
+        """For renewals and the release, which must not wait for the application's connections."""
+        self.released = threading.Event()
+        """Ends the thread that renews a sync lock."""
+        self.renewals: asyncio.Task[None] | None = None
+        """The task that renews an async lock."""
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the key cannot have expired yet."""
+        return time.monotonic() < self._valid_until
+
+    def until_renewal(self) -> float:
+        """Return the seconds until a third of the `ttl` has passed, or until a failed renewal is repeated."""
+        if self._error is not None:
+            return min(self._ttl / 10, 1)
+        return max(self._valid_until - self._ttl * 2 / 3 - time.monotonic(), 0)
+
+    def note_taken(self, sent_at: float) -> None:
+        """Begin the ownership. The `ttl` counts from the time at which the statement was sent."""
+        self._valid_until = sent_at + self._ttl
+        if not self.is_valid:
+            log.warning("taking the lock %r took longer than its ttl of %g s", self._name, self._ttl)
+
+    def note_renewal(self, sent_at: float, *, has_token: bool) -> None:
+        """Extend or end the ownership. A lock that was lost stays lost."""
+        if has_token and self.is_valid:
+            self._valid_until = sent_at + self._ttl
+            self._error = None
+        else:
+            self._valid_until = -math.inf
+
+    def note_failed_renewal(self, error: Exception) -> None:
+        """Keep an error as the cause of a later loss."""
+        self._error = error
+
+    def note_failed_release(self, error: Exception) -> None:
+        """Log that the key stays until it expires."""
+        text = "the lock %r cannot be released, and expires within %g s: %s"
+        log.warning(text, self._name, self._ttl, in_one_line(error))
+
+    def raise_lost(self) -> None:
+        """Tell the owner that the lock has ended early."""
+        raise LockLost(
+            f"the lock {self._name!r} was lost before its release, so another owner may have had it meanwhile. Its key"
+            f" was deleted, or was not renewed within the ttl of {self._ttl:g} s"
+        ) from self._error
+
+
+class BaseLock:
+    """The settings of a lock, and its current ownership."""
+
+    def __init__(self, localkv: Any, name: str, ttl: Seconds, wait: Seconds | None) -> None:
+        if joins_transaction(localkv):
+            raise InvalidInput(
+                "bind",
+                "expected an engine, a sessionmaker or an opened store for a lock, found a session or connection, whose"
+                " writes others see only after its commit. Use stores.localkv(engine).lock(…)",
+            )
+        self._kv = localkv
+        self._name = check_text("name", name, at_most=LONGEST_NAME)
+        self._key = LOCK_PREFIX + self._name
+        self._ttl = seconds("ttl", ttl, above_zero=True)
+        self._wait = math.inf if wait is None else seconds("wait", wait)
+        self._holds: dict[int, Hold] = {}
+        """By process id, so that a forked child does not take its parent's ownership for its own."""
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this object has the lock. This needs no statement.
+
+        It is false once a renewal has found that the lock is gone, or none has succeeded for `ttl` seconds.
+        """
+        hold = self._holds.get(os.getpid())
+        return hold is not None and hold.is_valid
+
+    def _pauses(self) -> Iterator[float]:
+        """Yield the seconds to sleep before each attempt, until `wait` is over."""
+        deadline = time.monotonic() + self._wait
+        yield 0
+        pause = FIRST_PAUSE
+        while (left := deadline - time.monotonic()) > 0:
+            yield min(random.uniform(pause / 2, pause), left)  # noqa: S311  spreads the waiters
+            pause = min(2 * pause, LONGEST_PAUSE)
+
+    def _reserve(self, hold: Hold) -> bool:
+        """Keep out the other threads and tasks that share this object, also after the key has expired."""
+        return self._holds.setdefault(os.getpid(), hold) is hold
+
+    def _end_reservation(self, hold: Hold) -> None:
+        if self._holds.get(os.getpid()) is hold:
+            del self._holds[os.getpid()]
+
+    def _hold_to_release(self) -> Hold | None:
+        """Return None in a forked child whose parent has the lock."""
+        if not self._holds:
+            raise QstoreError(f"the lock {self._name!r} was not acquired by this object, or is released already")
+        return self._holds.get(os.getpid())
+
+    def _timeout_error(self) -> LockTimeout:
+        return LockTimeout(
+            f"the lock {self._name!r} was not free within {self._wait:g} s. The key {self._key!r} names its owner"
+        )

@@ -1,0 +1,196 @@
+"""Locks in the localkv: a key with an expiry, which a thread or an asyncio task renews."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from typing import Self
+
+from qstore.backends.database.cancellation import finish_if_cancelled
+from qstore.errors import LockLost, QstoreError
+from qstore.localkv.lock_state import BaseLock, Hold, log
+
+
+class Lock(BaseLock):
+    """A lock for all processes that use a localkv. `LocalKvRepository.lock` returns it.
+
+    `with` acquires and releases it, and raises LockTimeout if it is not free in time. An exception of the block takes
+    precedence over LockLost. The lock is neither fair nor re-entrant. Threads that share this object exclude each
+    other, and any thread can release it. A forked child neither renews nor releases its parent's lock.
+    """
+
+    def acquire(self) -> bool:
+        """Take the lock, and renew it until `release`. Returns False if it was not free within `wait`."""
+        for pause in self._pauses():
+            time.sleep(pause)
+            if self._kv.exists(self._key):
+                continue
+            is_taken = self._take()
+            if is_taken:
+                return True
+        return False
+
+    def release(self) -> None:
+        """End the lock. If the database cannot be written, this logs a warning, and the lock expires.
+
+        Raises:
+            LockLost: The lock had already ended. The key of a new owner stays.
+        """
+        hold = self._hold_to_release()
+        if hold is None:
+            return
+        was_held = self._end(hold)
+        if not was_held:
+            hold.raise_lost()
+
+    def __enter__(self) -> Self:
+        is_acquired = self.acquire()
+        if not is_acquired:
+            raise self._timeout_error()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        try:
+            self.release()
+        except LockLost as lost:
+            if kind is None:
+                raise
+            log.warning("%s", lost)
+
+    def _take(self) -> bool:
+        hold = Hold(self._name, self._ttl, self._kv)
+        try:
+            is_reserved = self._reserve(hold)
+            if not is_reserved:
+                return False
+            sent_at = time.monotonic()
+            is_written = self._kv.put(self._key, hold.value, ttl=self._ttl, if_not_exists=True)
+            if is_written:
+                hold.note_taken(sent_at)
+            if not hold.is_valid:
+                self._end_reservation(hold)
+                return False
+            threading.Thread(target=self._renew, args=(hold,), name="qstore lock", daemon=True).start()
+        except QstoreError:  # nothing was written
+            self._end_reservation(hold)
+            raise
+        except BaseException:
+            self._end(hold)
+            raise
+        return True
+
+    def _renew(self, hold: Hold) -> None:
+        while not hold.released.wait(hold.until_renewal()) and hold.is_valid:
+            sent_at = time.monotonic()
+            try:
+                has_token = hold.kv.put(self._key, hold.value, ttl=self._ttl, if_value=hold.value)
+            except Exception as error:  # noqa: BLE001  it becomes the cause of LockLost
+                hold.note_failed_renewal(error)
+            else:
+                hold.note_renewal(sent_at, has_token=has_token)
+
+    def _end(self, hold: Hold) -> bool:
+        """Delete the key if it has the token. Returns whether the lock was held until now."""
+        was_valid = hold.is_valid
+        hold.released.set()
+        self._end_reservation(hold)
+        try:
+            had_token: bool = hold.kv.delete(self._key, if_value=hold.value)
+        except Exception as error:  # noqa: BLE001  the owner's work is done, and the key expires
+            hold.note_failed_release(error)
+            return was_valid
+        finally:
+            if hold.has_own_pool:
+                hold.kv.close()
+        return was_valid and had_token
+
+
+class AsyncLock(BaseLock):
+    """The async twin of `Lock`, for `async with`. A task renews it, so a blocked event loop can lose it."""
+
+    async def acquire(self) -> bool:
+        """As `Lock.acquire`. A cancelled call leaves no lock that is renewed."""
+        for pause in self._pauses():
+            await asyncio.sleep(pause)
+            if await self._kv.exists(self._key):
+                continue
+            is_taken = await self._take()
+            if is_taken:
+                return True
+        return False
+
+    async def release(self) -> None:
+        """As `Lock.release`. A cancelled call still ends the lock."""
+        hold = self._hold_to_release()
+        if hold is None:
+            return
+        was_held = await finish_if_cancelled(self._end(hold))
+        if not was_held:
+            hold.raise_lost()
+
+    async def __aenter__(self) -> Self:
+        is_acquired = await self.acquire()
+        if not is_acquired:
+            raise self._timeout_error()
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        try:
+            await self.release()
+        except LockLost as lost:
+            if kind is None:
+                raise
+            log.warning("%s", lost)
+
+    async def _take(self) -> bool:
+        hold = Hold(self._name, self._ttl, self._kv)
+        is_reserved = self._reserve(hold)
+        if not is_reserved:
+            return False
+        sent_at = time.monotonic()
+        try:
+            is_written = await self._kv.put(self._key, hold.value, ttl=self._ttl, if_not_exists=True)
+        except QstoreError:  # nothing was written
+            self._end_reservation(hold)
+            raise
+        except BaseException:
+            await finish_if_cancelled(self._end(hold))
+            raise
+        if is_written:
+            hold.note_taken(sent_at)
+        if not hold.is_valid:
+            self._end_reservation(hold)
+            return False
+        hold.renewals = asyncio.create_task(self._renew(hold), name="qstore lock")
+        return True
+
+    async def _renew(self, hold: Hold) -> None:
+        while True:
+            await asyncio.sleep(hold.until_renewal())
+            if not hold.is_valid:
+                return
+            sent_at = time.monotonic()
+            try:
+                renewal = hold.kv.put(self._key, hold.value, ttl=self._ttl, if_value=hold.value)
+                has_token = await finish_if_cancelled(renewal)
+            except Exception as error:  # noqa: BLE001  it becomes the cause of LockLost
+                hold.note_failed_renewal(error)
+            else:
+                hold.note_renewal(sent_at, has_token=has_token)
+
+    async def _end(self, hold: Hold) -> bool:
+        was_valid = hold.is_valid
+        self._end_reservation(hold)
+        if hold.renewals is not None:
+            hold.renewals.cancel()
+            await asyncio.wait([hold.renewals])
+        try:
+            had_token: bool = await hold.kv.delete(self._key, if_value=hold.value)
+        except Exception as error:  # noqa: BLE001  the owner's work is done, and the key expires
+            hold.note_failed_release(error)
+            return was_valid
+        finally:
+            if hold.has_own_pool:
+                await hold.kv.close()
+        return was_valid and had_token

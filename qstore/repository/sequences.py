@@ -1,0 +1,32 @@
+"""Lets a method that consists of several operations serve both a sync repository and its async twin."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Generator
+from inspect import isawaitable
+from typing import Any, TypeVar, cast
+
+R = TypeVar("R")
+
+Operations = Generator[Any, Any, R]
+"""A generator that yields what each operation returns, and gets its result back: `value = yield kv.get(key)`."""
+
+
+def in_sequence(operations: Operations[R]) -> R:
+    """Run a generator to its end. On an async database, this returns an awaitable, as a single operation does."""
+    returned = None
+    while not isawaitable(returned):
+        try:
+            returned = operations.send(returned)
+        except StopIteration as end:
+            return cast(R, end.value)
+    return cast(R, _await_each(operations, returned))
+
+
+async def _await_each(operations: Operations[R], returned: Awaitable[Any]) -> R:
+    while True:
+        result = await returned
+        try:
+            returned = operations.send(result)
+        except StopIteration as end:
+            return cast(R, end.value)

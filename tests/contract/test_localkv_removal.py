@@ -1,0 +1,100 @@
+"""`pop`, `touch`, `delete_many` and `delete_prefix`."""
+
+from concurrent.futures import ThreadPoolExecutor
+from threading import Barrier
+
+import pytest
+
+from qstore import InvalidInput, InvalidType
+from tests.contract.formats import each_format, only_v2
+from tests.support.backends import every_backend
+
+pytestmark = each_format
+
+
+@pytest.fixture
+def kv(backend, clock):
+    kv = backend.localkv(clock=clock)
+    kv.put("a:live", b"value", ttl=60)
+    kv.put("a:empty", b"")
+    kv.put("a:expired", b"old", ttl=1)
+    clock.advance(1)
+    return kv
+
+
+def stored_keys(backend):
+    return sorted(key for (key,) in backend.sql("localkv", "SELECT key FROM {kv}"))
+
+
+@every_backend
+def test_pop_returns_a_live_value_once(kv, backend):
+    keys = "a:live", "a:live", "a:empty", "a:expired", "absent"
+    assert [kv.pop(key) for key in keys] == [b"value", None, b"", None, None]
+    assert stored_keys(backend) == []
+
+
+def test_of_eight_racing_pops_one_gets_the_value(shared_backend):
+    kv, start = shared_backend.localkv(), Barrier(8)
+
+    def pop(_):
+        start.wait(60)
+        return kv.pop("token")
+
+    with ThreadPoolExecutor(8) as threads:
+        for _ in range(10):
+            kv.put("token", b"once")
+            assert [value for value in threads.map(pop, range(8)) if value is not None] == [b"once"]
+
+
+@every_backend
+def test_touch_sets_or_removes_the_expiry_of_a_live_key(kv, clock):
+    assert [kv.touch(key, 5) for key in ("a:empty", "a:empty", "a:expired", "absent")] == [True, True, False, False]
+    assert kv.touch("a:live", None) is True
+    clock.advance(4.999)
+    assert dict(kv.iter_prefix("")) == {"a:empty": b"", "a:live": b"value"}
+    clock.advance(0.001)
+    assert kv.get("a:empty") is None
+    assert kv.get_entry("a:live").expires_at is None
+
+
+@only_v2
+def test_touch_gives_the_key_a_new_version(kv, monkeypatch):
+    version = kv.get_entry("a:empty").version
+    monkeypatch.setattr("qstore.localkv.writing._versioned", {})  # as in a process that has not written yet
+    kv.touch("a:empty", None)
+    assert not kv.put("a:empty", b"new", if_version=version)
+
+
+@every_backend
+def test_delete_many_counts_each_live_key_once(kv, backend):
+    assert kv.delete_many([]) == 0
+    assert kv.delete_many(iter(["a:live", "a:live", "a:expired", "absent", "A:EMPTY"])) == 1
+    assert stored_keys(backend) == ["a:empty"]
+
+
+@every_backend
+def test_delete_prefix_works_in_batches_and_takes_no_pattern(kv, backend, monkeypatch):
+    monkeypatch.setattr("qstore.localkv.prefixes.BATCH", 2)
+    kv.put_many(dict.fromkeys(["a", "a:", "a:ü", "a;", "A:b", "a%b", "a_b"], b""))
+    assert [kv.delete_prefix(prefix) for prefix in ("a%", "a_", "a:", "a:")] == [1, 1, 4, 0]
+    assert stored_keys(backend) == ["A:b", "a", "a;"]
+
+
+def test_delete_prefix_keeps_the_keys_of_qstore(backend, monkeypatch):
+    monkeypatch.setattr("qstore.localkv.prefixes.BATCH", 2)
+    kv, own = backend.localkv(), [f"qstore:lock:{number}" for number in range(5)]
+    kv.put_many(dict.fromkeys([*own, "qstore", "queue"], b""))
+    assert [kv.delete_prefix(prefix) for prefix in ("qstore:lock:", "q")] == [0, 2]
+    assert stored_keys(backend) == own
+
+
+def test_bad_arguments_delete_nothing(kv):
+    with pytest.raises(InvalidInput, match="prefix"):
+        kv.delete_prefix("")
+    with pytest.raises(InvalidType, match="keys"):
+        kv.delete_many("a:live")
+    with pytest.raises(InvalidInput, match="key"):
+        kv.delete_many(["a:live", ""])
+    with pytest.raises(InvalidInput, match="ttl"):
+        kv.touch("a:live", -1)
+    assert kv.exists("a:live")

@@ -1,0 +1,52 @@
+"""mypy infers the types of typed keys and queues. Each `type: ignore` is an error that it must report."""
+
+import asyncio
+from pathlib import Path
+from typing import assert_type
+
+import pytest
+from pydantic import BaseModel
+
+from qstore import (
+    AsyncLocalKvRepository,
+    AsyncLocalQueueRepository,
+    InvalidInput,
+    LocalKvRepository,
+    LocalQueueRepository,
+    ReceivedMessage,
+    Worker,
+)
+
+
+class Mail(BaseModel):
+    to: str = "ada@example.org"
+
+
+def test_sync(tmp_path: Path) -> None:
+    def handle(message: ReceivedMessage[Mail]) -> None:
+        assert assert_type(message.payload, Mail) == Mail()
+
+    def handle_number(message: ReceivedMessage[int]) -> None: ...
+
+    with LocalKvRepository.open(tmp_path) as kv, LocalQueueRepository.open(tmp_path).typed(Mail) as mails:
+        drafts = kv.typed(Mail)
+        assert assert_type(drafts.get("ada"), Mail | None) is None
+        mails.send(assert_type(drafts.update("ada", lambda mail: mail or Mail()), Mail))
+        assert assert_type(mails.peek()[0].payload, Mail) == Mail()
+        assert Worker(mails, handle).drain() == 1
+        Worker(mails, handle_number)  # type: ignore[arg-type]
+        with pytest.raises(InvalidInput):
+            mails.send("text")  # type: ignore[arg-type]
+        with pytest.raises(InvalidInput):
+            drafts.put("ada", "text")  # type: ignore[arg-type]
+
+
+def test_async(tmp_path: Path) -> None:
+    async def use() -> None:
+        async with AsyncLocalKvRepository.open(tmp_path) as kv, AsyncLocalQueueRepository.open(tmp_path) as queue:
+            assert assert_type(await kv.typed(list[int]).get("ada"), list[int] | None) is None
+            await queue.typed(Mail).send(Mail())
+            [message] = await queue.typed(Mail).receive()
+            assert assert_type(message.payload, Mail) == Mail()
+
+    asyncio.run(use())
