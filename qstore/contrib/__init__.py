@@ -1,0 +1,1 @@
+"""Back ends that let other libraries keep their keys in the localkv."""

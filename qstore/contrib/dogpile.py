@@ -1,0 +1,83 @@
+"""The back end `qstore` of dogpile.cache. It needs the extra `dogpile`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from dogpile.cache.api import NO_VALUE, BytesBackend, CacheMutex, SerializedReturnType
+from typing_extensions import override
+
+from qstore.contrib.keyspace import Keyspace
+from qstore.errors import LockLost
+from qstore.localkv import LocalKvRepository, Lock
+from qstore.localkv.lock_state import LOCK_PREFIX, log
+
+
+class QstoreBackend(BytesBackend):
+    """Takes the arguments `ttl`, `url`, `localkv`, `prefix`, `pooled` and `durability`."""
+
+    def __init__(self, arguments: Mapping[str, Any]) -> None:
+        # dogpile.cache requires that a back end ignores unknown arguments.
+        options = {name: arguments[name] for name in ("url", "localkv", "pooled", "durability") if name in arguments}
+        self._keys = Keyspace(prefix=arguments.get("prefix", "dogpile:"), **options)
+        self._ttl = arguments.get("ttl")
+
+    @override
+    def get_mutex(self, key: str) -> CacheMutex:
+        return _Mutex(self._keys.kv, self._keys.key(key))
+
+    @override
+    def get_serialized(self, key: str) -> SerializedReturnType:
+        value = self._keys.kv.get(self._keys.key(key))
+        return NO_VALUE if value is None else value
+
+    @override
+    def get_serialized_multi(self, keys: Iterable[str]) -> Sequence[SerializedReturnType]:
+        return [NO_VALUE if value is None else value for value in self._keys.values(keys)]
+
+    @override
+    def set_serialized(self, key: str, value: bytes) -> None:
+        self._keys.kv.put(self._keys.key(key), value, ttl=self._ttl)
+
+    @override
+    def set_serialized_multi(self, mapping: Mapping[str, bytes]) -> None:
+        self._keys.kv.put_many({self._keys.key(key): value for key, value in mapping.items()}, ttl=self._ttl)
+
+    @override
+    def delete(self, key: str) -> None:
+        self._keys.kv.delete(self._keys.key(key))
+
+    @override
+    def delete_multi(self, keys: Iterable[str]) -> None:
+        self._keys.kv.delete_many(map(self._keys.key, keys))
+
+
+class _Mutex(CacheMutex):
+    """Lets one process compute a value. The threads of a process share this object, and any of them can release it."""
+
+    def __init__(self, kv: LocalKvRepository, name: str) -> None:
+        self._kv = kv
+        self._name = name
+        self._acquired: list[Lock] = []
+        """The oldest first. There are several only after a lock was lost."""
+
+    @override
+    def acquire(self, wait: bool = True) -> bool:
+        lock = self._kv.lock(self._name, wait=None if wait else 0)
+        is_acquired = lock.acquire()
+        if is_acquired:
+            self._acquired.append(lock)
+        return is_acquired
+
+    @override
+    def release(self) -> None:
+        lock = self._acquired.pop(0)
+        try:
+            lock.release()
+        except LockLost as lost:  # at worst, the value was computed twice
+            log.warning("%s", lost)
+
+    @override
+    def locked(self) -> bool:
+        return self._kv.exists(LOCK_PREFIX + self._name)
