@@ -29,6 +29,7 @@ from qstore.localkv.sweep import units_to_sweep
 
 WRONG_NUMBER_OF_COLUMNS = 1136
 UNKNOWN_COLUMN = 1054
+AMBIGUOUS_COLUMN = 1052
 
 PLACEHOLDER_EXPIRY = -1
 
@@ -38,6 +39,9 @@ _LISTED = by_text("kv", "e", "key")
 COLUMNS = Statement("SELECT e.* FROM (SELECT 1) AS one LEFT JOIN {kv} AS e ON false")
 
 GET = Statement(f"SELECT {NOW}, e.* FROM {{kv}} AS e WHERE e.key = :key")
+
+# The driver needs more time for a further column than the server needs for the row.
+GET_VALUE = Statement(f"SELECT CASE WHEN {_IS_LIVE} THEN value END FROM {{kv}} AS e WHERE e.key = :key")
 
 GET_LOCKED = Statement(f"{GET.text} FOR UPDATE")
 
@@ -52,6 +56,16 @@ ADD_PLACEHOLDER = variants(f"""
 OVERWRITE = variants(
     "UPDATE {kv} SET value = :value, expires_at = :expires_at<v2>, version = :version</v2> WHERE `key` = :key"
 )
+
+# LAST_INSERT_ID returns the sum without a second statement. In v1, `version` is ambiguous if the table has it too.
+ADD_TO_COUNTER = variants(f"""
+    UPDATE {{kv}} AS e<v1>, (SELECT 1 AS version) AS v1</v1>
+       SET value = last_insert_id(CAST(value AS UNSIGNED) + :by)<v2>, version = :version</v2>
+     WHERE e.key = :key AND {_IS_LIVE}<v1> AND version = 1</v1>
+       AND hex(left(value, 19)) REGEXP '^(3[0-9])+$' AND length(value) < 19""")
+
+LARGEST_STEP = 10**18
+"""With a step up to this, the sum of `ADD_TO_COUNTER` fits into 64 bits."""
 
 DELETE = Statement("DELETE FROM {kv} WHERE `key` = :key")
 
@@ -141,13 +155,18 @@ def has_versions(tx: Transaction) -> bool:
 
 def is_of_other_format(error: Exception, _is_v2: bool) -> bool:
     """Whether a statement has failed because `is_v2` was wrong. The error undoes only that statement."""
-    return mysql_code(error) in (WRONG_NUMBER_OF_COLUMNS, UNKNOWN_COLUMN)
+    return mysql_code(error) in (WRONG_NUMBER_OF_COLUMNS, UNKNOWN_COLUMN, AMBIGUOUS_COLUMN)
 
 
 def get(tx: Transaction, key: str) -> bytes | None:
     """Return the value of a key, or None if it does not exist or is expired."""
-    entry = get_entry(tx, key)
-    return None if entry is None else entry[0]
+    row = tx.row(GET_VALUE, key=key)
+    if row is None:
+        return None
+    if row[0] is None:
+        tx.clean_up_later(_delete_unlocked, [key])
+        return None
+    return bytes(row[0])
 
 
 def get_entry(tx: Transaction, key: str) -> Entry | None:
@@ -230,6 +249,16 @@ def put_if_version(tx: Transaction, key: str, value: bytes, ttl: int | None, exp
 
 def increment(tx: Transaction, is_v2: bool, key: str, by: int, ttl: int | None) -> int:
     """Add to the number in a key, which is stored as decimal digits. Returns the sum."""
+    if on_mysql(tx).commits_each and 0 < by <= LARGEST_STEP:
+        total = tx.insert(ADD_TO_COUNTER[is_v2], key=key, by=by, version=uuid4().hex)
+        if total:
+            _sweep_if_due(tx, key, 0)
+            return total
+    with tx.atomic():
+        return _increment_locked(tx, is_v2, key, by, ttl)
+
+
+def _increment_locked(tx: Transaction, is_v2: bool, key: str, by: int, ttl: int | None) -> int:
     stored = _lock_latest(tx, is_v2, key)
     total = by
     expires_at = _expiry(stored.now, ttl)

@@ -10,7 +10,7 @@ import pytest
 
 from qstore import InvalidInput, InvalidType
 from tests.contract.formats import each_format
-from tests.support.backends import Backend, ManualClock
+from tests.support.backends import Backend, ManualClock, every_backend
 
 pytestmark = each_format
 
@@ -91,6 +91,7 @@ def test_one_of_many_callers_replaces_a_value(shared_backend: Backend) -> None:
     assert kv.get("leader") == b"%d" % (won.index(True) + 1)
 
 
+@every_backend
 def test_increment_counts_from_zero_and_returns_the_sum(backend: Backend) -> None:
     kv = backend.localkv()
     assert [kv.increment("count"), kv.increment("count", 41), kv.increment("count", -50)] == [1, 42, -8]

@@ -6,11 +6,12 @@ import subprocess
 import sys
 
 import pytest
-from sqlalchemy import MetaData, create_engine
+from sqlalchemy import MetaData, create_engine, event
 
 import qstore
 from qstore import AsyncLocalKvRepository, BackendUnsupported, LocalKvRepository
 from tests.support import mysql
+from tests.support.conditions import wait_until
 from tests.support.systems import only_unix
 
 pytestmark = pytest.mark.mysql
@@ -101,3 +102,31 @@ def test_a_forked_child_does_not_keep_the_locks_of_its_killed_parent(url, driver
     finally:
         os.close(child_waits)
         os.close(ends_child)
+
+
+@pytest.mark.parametrize("kv_format", ["localkv.v1", "localkv.v2"])
+def test_an_opened_localkv_needs_one_statement_for_each_frequent_call(kv_format, monkeypatch):
+    monkeypatch.setattr("qstore.backends.mysql.database.seems_alive", lambda _: True)
+    monkeypatch.setattr("qstore.localkv.mysql.units_to_sweep", lambda *_: 0)
+    statements = []
+    with mysql.temporary(mysql.database(kv_format)) as url, LocalKvRepository.open(url) as kv:
+        kv.put("count", b"1")
+        before = mysql.rows(url, "SELECT * FROM qstore_localkv_kv")
+        monkeypatch.setattr("qstore.localkv.writing._versioned", {})  # as in a process that has not written yet
+        assert kv.increment("count") == 2
+        has_new_version = mysql.rows(url, "SELECT * FROM qstore_localkv_kv")[0][3:] != before[0][3:]
+        assert has_new_version == (kv_format == "localkv.v2")
+
+        event.listen(kv._engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
+        assert (kv.put("count", b"7"), kv.increment("count", 3), kv.get("count")) == (True, 10, b"10")
+    assert [statement.split()[0] for statement in statements] == ["INSERT", "UPDATE", "SELECT"]
+
+
+def test_an_opened_localkv_counts_once_on_a_connection_that_the_server_has_closed(url):
+    sessions = "SELECT id FROM information_schema.processlist WHERE db = %s"
+    with LocalKvRepository.open(url) as kv:
+        kv.increment("count")
+        for (session,) in mysql.rows(mysql.server(), sessions, url.database):
+            mysql.rows(mysql.server(), f"KILL {session}")
+        wait_until(lambda: not mysql.rows(mysql.server(), sessions, url.database))
+        assert kv.increment("count") == 2

@@ -10,6 +10,7 @@ import sqlite3
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cached_property, wraps
+from importlib.util import find_spec
 from pathlib import Path
 from shutil import copyfile
 from typing import Any, cast
@@ -584,9 +585,9 @@ class MySQLBackend(MySQLServerBackend, HostBackend):
 
 
 class OpenedMySQLBackend(MySQLServerBackend):
-    """Opened by a URL, with mysqlclient."""
+    """Opened by a URL, with mysqlclient if that is installed, and otherwise with PyMySQL."""
 
-    driver = "mysqldb"
+    driver = "mysqldb" if find_spec("MySQLdb") else "pymysql"
 
     def _repository(self, store: str, kind: Any, arguments: dict[str, Any]) -> Any:
         repository = kind.open(self._url, **self._with_server_clock(arguments))

@@ -18,7 +18,7 @@ from qstore.backends.database.errors import ERRORS, is_conflict_error
 from qstore.backends.database.retries import RETRY_DELAYS, sleep
 from qstore.backends.database.transaction import Cleanup, ConnectionTransaction, StoreContext, Transaction
 from qstore.backends.database.watcher import Watcher
-from qstore.backends.mysql.engine import connected, is_prepared
+from qstore.backends.mysql.engine import connected, is_prepared, note_answer, seems_alive
 from qstore.backends.mysql.transaction import MySQLTransaction, uses_autocommit
 from qstore.backends.sql import LOCK_TIMEOUT
 from qstore.errors import QstoreError
@@ -51,6 +51,10 @@ class _Try(Generic[R]):
     may_be_committed: bool = False
     is_done: bool = False
 
+    def run(self, operation: Callable[[Transaction], R], tx: Transaction) -> None:
+        self.result = operation(tx)
+        self.cleanup = tx.cleanup
+
 
 class MySQLDatabase(EngineDatabase):
     """Runs the statements on connections of the engine's pool."""
@@ -59,6 +63,7 @@ class MySQLDatabase(EngineDatabase):
 
     def __init__(self, engine: Engine, context: StoreContext) -> None:
         super().__init__(engine, context.quoted_for(engine.name))
+        self._is_prepared = is_prepared(engine)
 
     @property
     @override
@@ -67,27 +72,33 @@ class MySQLDatabase(EngineDatabase):
 
     @override
     def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
-        return self._run(operation, args, None, is_write=False)
+        return self._run(operation, args, None, self._try_read)
 
     @override
     def write(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: Undo[R] | None = None) -> R:
-        result = self._run(operation, args, undo, is_write=True)
+        result = self._run(operation, args, undo, self._try_write)
         if self.watcher.has_calls:  # the calls that wait in this process need not wait for the next poll
             self.watcher.wake()
         return result
 
     @override
+    def write_statement(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        return self._run(operation, args, None, self._try_statement if self._is_prepared else self._try_write)
+
+    @override
     def _connect(self) -> Connection:
         return self._from_pool(connected, self._engine)
 
-    def _run(self, operation: Callable[..., R], args: tuple[Any, ...], undo: Undo[R] | None, *, is_write: bool) -> R:
+    def _run(
+        self, operation: Callable[..., R], args: tuple[Any, ...], undo: Undo[R] | None, run_once: Callable[..., None]
+    ) -> R:
         """Run an operation, and repeat it after a conflict or on a connection that the server had closed."""
         attempt: _Try[Any] = _Try(None)
         try:
             for delay in (*RETRY_DELAYS, None):
                 attempt = _Try(None)
                 try:
-                    self._try(attempt, operation, args, is_write=is_write)
+                    self._try(run_once, attempt, operation, args)
                     break
                 except ERRORS as error:
                     if attempt.is_done:  # the connection was lost afterwards
@@ -98,7 +109,7 @@ class MySQLDatabase(EngineDatabase):
             if attempt.cleanup is not None:
                 cleanup, values = attempt.cleanup
                 with suppress(QstoreError, *ERRORS):  # on a replica, `write` would take its error for a failover
-                    self._try(_Try[object](None), cleanup, values, is_write=True)
+                    self._try(self._try_write, _Try(None), cleanup, values)
         except BaseException:
             if attempt.is_done:  # a signal handler has raised an exception
                 self.undo_interrupted(undo, attempt.result)
@@ -109,15 +120,47 @@ class MySQLDatabase(EngineDatabase):
         result: R = attempt.result
         return result
 
-    def _try(self, attempt: _Try[R], operation: Callable[..., R], args: tuple[Any, ...], *, is_write: bool) -> None:
-        with self._connect() as connection, _writing(connection) if is_write else nullcontext():
-            tx = MySQLTransaction(connection, self.context, is_own=True)
-            attempt.result = operation(tx, *args)
-            attempt.cleanup = tx.cleanup
-            if is_write:
-                attempt.may_be_committed = True
-                _end(connection, "COMMIT")
+    def _try(
+        self, run_once: Callable[..., None], attempt: _Try[Any], operation: Callable[..., Any], args: tuple[Any, ...]
+    ) -> None:
+        with self._connect() as connection:
+            run_once(connection, attempt, lambda tx: operation(tx, *args))
+            if self._is_prepared:
+                note_answer(connection)
+
+    def _try_read(self, connection: Connection, attempt: _Try[R], operation: Callable[[Transaction], R]) -> None:
+        attempt.run(operation, MySQLTransaction(connection, self.context, is_own=True))
+        attempt.is_done = True
+
+    def _try_write(self, connection: Connection, attempt: _Try[R], operation: Callable[[Transaction], R]) -> None:
+        with _writing(connection):
+            attempt.run(operation, MySQLTransaction(connection, self.context, is_own=True))
+            attempt.may_be_committed = True
+            _end(connection, "COMMIT")
             attempt.is_done = True
+
+    def _try_statement(self, connection: Connection, attempt: _Try[R], operation: Callable[[Transaction], R]) -> None:
+        if not seems_alive(connection):  # a transaction can be repeated if the connection turns out to be closed
+            self._try_write(connection, attempt, operation)
+            return
+        attempt.may_be_committed = True
+        attempt.run(operation, _Autocommit(connection, self.context, is_own=True))
+        attempt.is_done = True
+
+
+class _Autocommit(MySQLTransaction):
+    """Each statement commits by itself, except in `atomic`."""
+
+    __slots__ = ()
+
+    commits_each = True
+
+    @override
+    @contextmanager
+    def atomic(self) -> Iterator[None]:
+        with _writing(self._connection):
+            yield
+            _end(self._connection, "COMMIT")
 
 
 def _is_repeatable(error: Exception, attempt: _Try[Any]) -> bool:

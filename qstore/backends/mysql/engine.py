@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
@@ -12,6 +14,7 @@ from sqlalchemy.exc import DBAPIError
 from qstore.backends.database.errors import display_name, in_one_line, is_disconnect, without_passwords
 from qstore.backends.database.event_loop import renew_in_other_loops, use_running_loop
 from qstore.backends.database.fork import Sockets, renew_pool_after_fork
+from qstore.backends.database.sockets import has_input
 from qstore.backends.mysql.server import check_database
 from qstore.backends.sql import LOCK_TIMEOUT
 from qstore.errors import BackendUnsupported, StoreBusy
@@ -26,12 +29,14 @@ ASYNC_DRIVERS = {"asyncmy": "asyncmy", "aiomysql": "aiomysql"}
 _LIMIT_WAITS = f"SET innodb_lock_wait_timeout = {LOCK_TIMEOUT:.0f}, lock_wait_timeout = {LOCK_TIMEOUT:.0f}"
 
 _PREPARED = "qstore_mysql_prepared"
+_ANSWERED_AT = "qstore_answered_at"
 
 
 def create(url: URL, *, read_only: bool, for_store: bool = False) -> Engine:
     """Create an engine. It connects when it is first used.
 
-    `for_store`: only qstore uses the engine. Its sessions are then READ COMMITTED, which saves statements.
+    `for_store`: only qstore uses the engine. Its sessions are then READ COMMITTED and in AUTOCOMMIT, which saves
+    round trips.
     """
     check_database(url.database, without_passwords(url))
     engine = create_engine(_with_driver(url, SYNC_DRIVERS), **_arguments(for_store=for_store))
@@ -53,6 +58,19 @@ def create_async(url: URL, *, read_only: bool, for_store: bool = False) -> Async
 def is_prepared(engine: Engine) -> bool:
     """Whether the sessions of an engine are READ COMMITTED, and wait only briefly for locks."""
     return bool(engine.get_execution_options().get(_PREPARED))
+
+
+def note_answer(connection: Connection) -> None:
+    """Remember for `seems_alive` that the server has just answered."""
+    connection.info[_ANSWERED_AT] = time.monotonic()
+
+
+def seems_alive(connection: Connection) -> bool:
+    """Whether a connection has worked within the last second, and the server has not closed it since."""
+    if time.monotonic() > connection.info.get(_ANSWERED_AT, -math.inf) + 1:
+        return False
+    socket = _SOCKET_OF_DRIVER[connection.dialect.driver](connection.connection.driver_connection)
+    return socket >= 0 and not has_input(socket)
 
 
 def check_driver(driver: str) -> None:
@@ -93,15 +111,20 @@ def _with_driver(url: URL, drivers: dict[str, str]) -> URL:
 
 def _arguments(*, for_store: bool) -> dict[str, Any]:
     if for_store:  # an operation is repeated if the server has closed its connection
-        return {"isolation_level": "READ COMMITTED", "execution_options": {_PREPARED: True}}
+        return {"isolation_level": "AUTOCOMMIT", "execution_options": {_PREPARED: True}}
     return {"pool_pre_ping": True}  # by default, the server closes a connection after 8 idle hours
 
 
 def _prepare(engine: Engine, *, read_only: bool) -> None:
+    for_store = is_prepared(engine)
+    engine.dialect.skip_autocommit_rollback = for_store  # SQLAlchemy reads this since 2.0.43
+
     @event.listens_for(engine, "connect")
     def set_up_session(connection: Any, _record: object) -> None:
         cursor = connection.cursor()
         cursor.execute(_LIMIT_WAITS)
+        if for_store:
+            cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
         if read_only:
             cursor.execute("SET SESSION TRANSACTION READ ONLY")
         cursor.close()

@@ -44,6 +44,9 @@ class MySQLTransaction(ConnectionTransaction):
 
     __slots__ = ("server",)
 
+    commits_each = False
+    """Whether a statement outside `atomic` commits by itself."""
+
     def __init__(self, connection: Connection, context: StoreContext, *, is_own: bool) -> None:
         context = context.quoted_for(connection.dialect.name)
         super().__init__(connection, context, is_own=is_own)
