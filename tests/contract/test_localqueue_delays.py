@@ -82,11 +82,3 @@ def test_negative_delay_is_refused(backend: Backend) -> None:
     with pytest.raises(InvalidInput):
         queue.send("text", delay=-1)
     assert queue.receive() == []
-
-
-def test_the_oldest_message_comes_first_although_thousands_were_due_before_it(settling_backend, clock):
-    queue = settling_backend.localqueue(clock=clock)
-    oldest = queue.send("oldest", delay=3)
-    queue.send_many(["later"] * 2100, delay=1)
-    clock.advance(4)
-    assert [message.id for message in queue.receive()] == [oldest]

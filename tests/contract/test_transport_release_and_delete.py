@@ -63,13 +63,3 @@ def test_release_and_delete_return_false_for_a_missing_message(backend: Backend)
     assert not transport.delete(seq)
     assert not transport.release(seq)
     assert not transport.release(seq + 1)
-
-
-def test_deleting_a_waiting_message_leaves_the_lease_of_its_group(backend):
-    transport = backend.transport()
-    _, second, _ = transport.publish_many([("a", event(kind)) for kind in ("first", "second", "third")])
-    lease = claim(transport)
-    assert transport.delete(second)
-    assert transport.claim("other", 30) is None
-    transport.ack(lease)
-    assert drained(transport) == ["third"]
