@@ -35,6 +35,7 @@ SECTIONS = {
     "claim": "claims in a large store",
     "cycle": "publish, claim and ack",
     "kv": "get and put",
+    "keys": "the localkv against diskcache, Django's database cache and Redis",
     "async": "awaited calls",
     "queue": "receives in a large queue",
     "waiting": "calls that wait for messages",
