@@ -47,6 +47,7 @@ nav:
       - The data layer:
           - models.md
           - stores.md
+          - keys.md
           - migrations.md
           - notebooks.md
           - postgresql.md

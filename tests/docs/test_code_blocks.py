@@ -75,6 +75,7 @@ LIBRARIES = {
     "dashboard": ["fastapi", "flask", "litestar"],
     "data-layer": ["pandas"],
     "file-formats": ["turso"],
+    "keys": ["dogpile.cache", "flask_caching", "flask_limiter"],
     "monitoring": ["prometheus_client", "opentelemetry.trace", "sentry_sdk"],
     "notebooks": ["pandas", "matplotlib"],
 }

@@ -14,7 +14,9 @@ from tests.support.marks import exhaustive_except
 from tests.support.systems import lock_on_unix
 
 WITH_PYTHON = [page for page in RUNNABLE if any(block.language == "python" for block in blocks_of(page))]
-IN_CI = [page for page in WITH_PYTHON if page.stem in ("README", "data-layer", "getting-started", "stores", "tasks")]
+IN_CI = [
+    page for page in WITH_PYTHON if page.stem in ("README", "data-layer", "getting-started", "keys", "stores", "tasks")
+]
 
 
 @pytest.mark.slow
