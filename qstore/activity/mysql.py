@@ -10,7 +10,7 @@ from functools import cache
 
 from qstore.activity import operations, revision
 from qstore.activity.records import Values
-from qstore.backends.database.dialects import Dialect, as_text
+from qstore.backends.database.dialect import Dialect, as_text
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.mysql.transaction import on_mysql
 from qstore.backends.sql import BatchStatement, Statement
@@ -60,7 +60,7 @@ def note_ended(tx: Transaction, sql: Dialect, rows: Sequence[Values], target: ob
 def add_totals(tx: Transaction, sql: Dialect, rows: Sequence[Values]) -> None:
     """Add to the totals of the current minute, in the order of `rows`. A long kind is cut."""
     _check_queues(rows)
-    minute = sql.minute(tx)
+    minute = sql.minute_binds(tx)
     for row in rows:
         tx.change(_ADD_TOTAL, **minute, **row | {"kind": row["kind"][:KIND_LENGTH]})
 
@@ -68,7 +68,7 @@ def add_totals(tx: Transaction, sql: Dialect, rows: Sequence[Values]) -> None:
 def note_backlog(tx: Transaction, sql: Dialect, queue: str, count: int) -> None:
     """Set the backlog of the current minute."""
     _check_length("queue", queue, QUEUE_LENGTH)
-    tx.change(_NOTE_BACKLOG, queue=queue, backlog=count, **sql.minute(tx))
+    tx.change(_NOTE_BACKLOG, queue=queue, backlog=count, **sql.minute_binds(tx))
 
 
 def note_worker(tx: Transaction, sql: Dialect, row: Values) -> None:

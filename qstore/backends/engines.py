@@ -10,7 +10,7 @@ from sqlalchemy import URL, Engine, create_engine
 
 from qstore.backends import servers
 from qstore.backends.aio.extra import asynchronous_extra
-from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.database.dialect import has_one_writer
 from qstore.backends.database.errors import display_name, is_read_only, opened_path, translating_errors
 from qstore.backends.sqlite import engine as sqlite
 from qstore.backends.sqlite.file import Durability, shared_file

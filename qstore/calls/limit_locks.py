@@ -11,8 +11,10 @@ import logging
 import math
 import time
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any, TypeVar, TypeVarTuple
 
+from qstore.backends.database.dialect import Dialect
 from qstore.backends.database.lock_waits import IDLE_TIMEOUT, is_lock_timeout, lock_timeout
 from qstore.backends.database.transaction import Row
 from qstore.calls.stores import Table
@@ -31,10 +33,6 @@ WARN_AFTER = 5.0
 NO_WAIT_FOR = 2 * IDLE_TIMEOUT
 """Seconds after a lock timeout until this process waits for the lock again."""
 
-_KEY = "CAST(:key AS text), CAST(CAST('{starts}' AS regclass) AS bigint)"
-_LOCK = f"<lock key {_KEY}>"
-_TRY_LOCK = f"<try key {_KEY}>"
-
 _timed_out_at: dict[str, float] = {}
 """The time of the last lock timeout of each key that this process has not locked since."""
 
@@ -51,10 +49,10 @@ class LimitLocks(Table):
         If another transaction keeps the lock, the first call fails with a lock timeout, and later calls return False.
         `only_if`: an SQL condition with `binds`. If it is false, this does not wait for the lock, and can return False.
         """
-        if not self._sql[_LOCK].text:  # the write lock is enough
+        if not self._sql.has_row_locks:  # the write lock is enough
             return True
         if self.can_wait(key):
-            rows = self._wait(key, f"{_LOCK} WHERE {only_if}", binds)
+            rows = self._wait(key, _lock_sql(self._sql, only_if), binds)
             has_lock = bool(rows)
         else:
             has_lock = self._try(key)
@@ -66,7 +64,7 @@ class LimitLocks(Table):
 
     def can_wait(self, key: str) -> bool:
         """Whether keys have locks in this database, and no wait for this key has timed out recently."""
-        return bool(self._sql[_LOCK].text) and _since_timeout(key) >= NO_WAIT_FOR
+        return self._sql.has_row_locks and _since_timeout(key) >= NO_WAIT_FOR
 
     def take_in_statement(self, key: str, rest: str, *, only_if: str, **binds: Any) -> Sequence[Row]:
         """If `can_wait`, run a statement that first locks a key, and return its rows. It can fail with a lock timeout.
@@ -74,7 +72,7 @@ class LimitLocks(Table):
         `rest` continues a WITH clause whose query `locked` has a row if `only_if` is true. The statement reads the rows
         as they were before its wait, so it must not decide whether a call may start.
         """
-        return self._wait(key, f"WITH locked AS MATERIALIZED ({_LOCK} WHERE {only_if}), {rest}", binds)
+        return self._wait(key, f"WITH locked AS MATERIALIZED ({_lock_sql(self._sql, only_if)}), {rest}", binds)
 
     def _wait(self, key: str, text: str, binds: dict[str, Any]) -> Sequence[Row]:
         """Run a statement that waits for the lock of a key, and remember if the wait times out."""
@@ -89,10 +87,15 @@ class LimitLocks(Table):
     def _try(self, key: str) -> bool:
         """Take the lock if it is free. Warn if it is still taken long after a lock timeout."""
         since_timeout = _since_timeout(key)
-        has_lock = bool(self._returning(_TRY_LOCK, key=key)[0][0])
+        has_lock = bool(self._returning(self._sql.try_key("{starts}"), key=key)[0][0])
         if not has_lock and since_timeout >= WARN_AFTER:
             _warn_once(key, WAIT + since_timeout)
         return has_lock
+
+
+@cache
+def _lock_sql(sql: Dialect, only_if: str) -> str:
+    return f"{sql.lock_key('{starts}')} WHERE {only_if}"
 
 
 def _since_timeout(key: str) -> float:

@@ -12,27 +12,16 @@ a slot while another parks a call, the later of their two wake-ups sees both cha
 
 from __future__ import annotations
 
-from functools import partial
+from functools import cache, partial
 from typing import NamedTuple
 
+from qstore.backends.database.dialect import Dialect
 from qstore.calls.limit_locks import LimitLocks
-from qstore.calls.parking import IS_ASLEEP, RESUMING, WAITS_FOR_LIMIT, any_waits
-from qstore.calls.starts import MOST, Rule
+from qstore.calls.parking import RESUMING, any_waits, is_asleep, waits_for_limit
+from qstore.calls.starts import MOST, Rule, recent_sql
 from qstore.calls.stored import CallId
 from qstore.calls.stores import Table, by_queue
 from qstore.queues.internals import internals
-
-_KEY = "CAST(:key AS text)"
-_RESUMING_KEY = f"('{RESUMING}' || {_KEY})"
-
-_ANY_WAITS = f"({any_waits(_KEY)} OR {any_waits(_RESUMING_KEY)})"
-
-_RUNNING = f"SELECT count(*) FROM {{starts}} WHERE has_place = TRUE AND key = {_KEY}"
-_RECENT = f"""SELECT count(*) FROM {{starts}}
-     WHERE key = {_KEY} AND started_at > <now> - CAST(:period AS double precision)"""
-
-_FREE_SLOTS = "(SELECT slots FROM room)"
-_FREE_STARTS = "(SELECT <least>(slots, starts) FROM room)"
 
 
 class Waiter(NamedTuple):
@@ -47,7 +36,8 @@ class LimitWaiters(Table):
 
     def oldest(self, key: str, queue: str, *, starting: int, resuming: int) -> list[Waiter]:
         """Return the oldest waiters in a queue: at most `starting` that wait to start, and `resuming` that resume."""
-        text = self._select_oldest(queue, "CAST(:starting AS bigint)", "CAST(:resuming AS bigint)")
+        sql = self._sql
+        text = self._select_oldest(queue, sql.bigint(":starting"), sql.bigint(":resuming"))
         rows = self._read(text, key=key, starting=starting, resuming=resuming)
         return [Waiter(id, resumes=parked_key != key) for _, id, parked_key, _ in rows]
 
@@ -65,19 +55,21 @@ class LimitWaiters(Table):
         The statement sends no notification to other processes. If the key has no waiters, it does not take the lock.
         """
         rest = self._stores.cached_sql(partial(self._wake_after_lock_sql, rule), "wake after lock", rule)
-        rows = LimitLocks(self._stores).take_in_statement(key, rest, only_if=_ANY_WAITS, **rule._asdict())
+        rows = LimitLocks(self._stores).take_in_statement(key, rest, only_if=_has_waiters(self._sql), **rule._asdict())
         return [CallId(*row) for row in rows]
 
     def _wake_sql(self, rule: Rule) -> str:
         """Return the statement of `wake`. It changes only the table `parked`."""
-        return f"WITH room AS (SELECT {_room(rule)} WHERE {_ANY_WAITS}) {self._mark_woken()}"
+        sql = self._sql
+        return f"WITH room AS (SELECT {_room(sql, rule)} WHERE {_has_waiters(sql)}) {self._mark_woken()}"
 
     def _wake_after_lock_sql(self, rule: Rule) -> str:
         """Return the statement of `lock_and_wake`, after the query `locked` with which its WITH clause begins."""
+        sql = self._sql
         make_due = [self._make_woken_due(queue, f"due{number}") for number, queue in enumerate(self._stores.names)]
         # The commit does not wait for the disk. If a crash of the server undoes it, a poll wakes the calls again.
         return f"""
-            room AS MATERIALIZED (SELECT {_room(rule)} FROM locked WHERE <without sync>),
+            room AS MATERIALIZED (SELECT {_room(sql, rule)} FROM locked WHERE {sql.commit_without_sync}),
             woken AS ({self._mark_woken()}), {", ".join(make_due)}
             SELECT queue, message_id FROM woken"""
 
@@ -86,16 +78,17 @@ class LimitWaiters(Table):
 
         The query `room` of the surrounding WITH clause gives their number. Waiters that were woken earlier count too.
         """
+        sql = self._sql
+        free_slots = "(SELECT slots FROM room)"
+        free_starts = f"(SELECT {sql.least('slots', 'starts')} FROM room)"
         to_wake = " UNION ALL ".join(
             f"""SELECT row_id FROM (
-                  SELECT * FROM ({self._select_oldest(queue, _FREE_STARTS, _FREE_SLOTS)}) AS f
-                   ORDER BY message_id LIMIT {_at_most(_FREE_SLOTS)}) AS f WHERE is_asleep"""
+                  SELECT * FROM ({self._select_oldest(queue, free_starts, free_slots)}) AS f
+                   ORDER BY message_id LIMIT {_at_most(sql, free_slots)}) AS f WHERE is_asleep"""
             for queue in self._stores.names
         )
-        return f"""
-            UPDATE {{parked}} SET until = <now> - 0.001 WHERE <row id> <in> (
-              SELECT <row id> FROM {{parked}} WHERE <row id> <one of>{to_wake}</one of> AND {IS_ASLEEP} <skip locked>)
-            RETURNING queue, message_id"""
+        rows = sql.unlocked_rows("{parked}", f"{sql.row_id} {sql.in_query(to_wake)} AND {is_asleep(sql)}")
+        return f"UPDATE {{parked}} SET until = {sql.now} - 0.001 WHERE {rows} RETURNING queue, message_id"
 
     def _select_oldest(self, queue: str, starting: str, resuming: str) -> str:
         """Return the query for the oldest waiters in a queue. `starting` and `resuming` are SQL for their numbers.
@@ -103,17 +96,18 @@ class LimitWaiters(Table):
         The inner query sorts the parked calls whose messages still exist. The outer query locks the message of each
         call that was not woken yet, and skips the call if another transaction has that lock.
         """
+        sql = self._sql
         column, [messages] = self._stores.tables_of(queue, "messages")
         gets_lock = self._gets_lock(queue, "p.message_id")
         return " UNION ALL ".join(
             f"""SELECT * FROM (SELECT * FROM (
-                  SELECT <row id> AS row_id, message_id, key, {IS_ASLEEP} AS is_asleep FROM {{parked}} AS p
-                   WHERE {WAITS_FOR_LIMIT} AND key = {key} AND queue = '{queue}'
+                  SELECT {sql.row_id} AS row_id, message_id, key, {is_asleep(sql)} AS is_asleep FROM {{parked}} AS p
+                   WHERE {waits_for_limit(sql)} AND key = {key} AND queue = '{queue}'
                      AND (SELECT 1 FROM {messages} AS m WHERE m.{column} = p.message_id) IS NOT NULL
-                   ORDER BY message_id <lazily>) AS p
+                   ORDER BY message_id {sql.read_lazily}) AS p
                  WHERE CASE WHEN is_asleep THEN {gets_lock} ELSE 1 = 1 END
-                 ORDER BY message_id LIMIT {_at_most(count)}) AS w"""
-            for key, count in ((_KEY, starting), (_RESUMING_KEY, resuming))
+                 ORDER BY message_id LIMIT {_at_most(sql, count)}) AS w"""
+            for key, count in zip(_parked_keys(sql), (starting, resuming), strict=True)
         )
 
     def _make_woken_due(self, queue: str, name: str) -> str:
@@ -124,17 +118,30 @@ class LimitWaiters(Table):
         return text.replace("{messages}", messages).replace("{groups}", groups)
 
 
-def _room(rule: Rule) -> str:
+def _parked_keys(sql: Dialect) -> tuple[str, str]:
+    """Return the values of `parked.key` for the limit `:key`: of calls that wait to start, and of calls that resume."""
+    key = sql.text(":key")
+    return key, f"('{RESUMING}' || {key})"
+
+
+@cache
+def _has_waiters(sql: Dialect) -> str:
+    starting, resuming = _parked_keys(sql)
+    return f"({any_waits(starting)} OR {any_waits(resuming)})"
+
+
+def _room(sql: Dialect, rule: Rule) -> str:
     """Return the columns of the query `room`: how many more calls can run, and how many more can start."""
     slots = str(MOST)
     starts = str(MOST)
     if rule.at_once is not None:
-        slots = f"CAST(:at_once AS bigint) - ({_RUNNING})"
+        running = f"SELECT count(*) FROM {{starts}} WHERE has_place = TRUE AND key = {sql.text(':key')}"
+        slots = f"{sql.bigint(':at_once')} - ({running})"
     if rule.rate is not None:
-        starts = f"CAST(:rate AS bigint) - ({_RECENT})"
+        starts = f"{sql.bigint(':rate')} - ({recent_sql(sql)})"
     return f"{slots} AS slots, {starts} AS starts"
 
 
-def _at_most(count: str) -> str:
+def _at_most(sql: Dialect, count: str) -> str:
     """Return the value of a LIMIT clause that takes no row if `count` is negative or NULL."""
-    return f"<greatest>(0, coalesce({count}, 0))"
+    return sql.greatest("0", f"coalesce({count}, 0)")

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from sqlalchemy import Connection, text
 
-from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.database.dialect import has_one_writer
 from qstore.backends.database.inspection import inspect_store
 from qstore.formats import ACTIVITY, ALL_FORMATS, LOCALQUEUE
 from qstore.formats.naming import Naming

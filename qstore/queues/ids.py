@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 
-from qstore.backends.database.dialects import Dialect
+from qstore.backends.database.dialect import Dialect
 from qstore.backends.sql import Statement
 from qstore.common.validation import HIGHEST_INTEGER, check_int, check_list
 
@@ -54,5 +54,5 @@ def chosen(ids: Sequence[int] | None) -> dict[str, object]:
 
 
 def listed_in(sql: Dialect, ids: Sequence[int]) -> dict[str, object]:
-    """Return the parameters of `<listed column>`."""
+    """Return the parameters of `Dialect.is_listed`."""
     return chosen(ids) if sql.has_arrays else listed(ids)

@@ -3,28 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import cache
 
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.mysql.sql import by_id, for_update, in_parts, listed
-from qstore.backends.sql import Statement
+from qstore.backends.sql import statement_of
 from qstore.queues.peeking import Ranges
-
-_statement = cache(Statement)
 
 
 def free_letter_id(tx: Transaction, key: str, id: int) -> int:
     """Return the id for a new dead letter. Its own is in use if another program has copied it to the queue."""
     is_in_use = f"EXISTS (SELECT 1 FROM {{dead_letters}} WHERE {key} = :id)"
-    [(other_id,)] = tx.rows(_statement(f"SELECT max({key}) + 1 FROM {{dead_letters}} WHERE {is_in_use}"), id=id)
+    [(other_id,)] = tx.rows(statement_of(f"SELECT max({key}) + 1 FROM {{dead_letters}} WHERE {is_in_use}"), id=id)
     return id if other_id is None else int(other_id)
 
 
 def lock_letters(tx: Transaction, key: str, ids: Sequence[int] | None) -> Iterator[list[int]]:
     """Lock the dead letters with these ids, or all for None. Yields the ids that exist, in parts."""
     if ids is None:
-        ids = [id for (id,) in tx.rows(_statement(f"SELECT {key} FROM {{dead_letters}}"))]
-    lock = _statement(f"SELECT d.{key} FROM {by_id('dead_letters', 'd', key)} {for_update('d')}")
+        ids = [id for (id,) in tx.rows(statement_of(f"SELECT {key} FROM {{dead_letters}}"))]
+    lock = statement_of(f"SELECT d.{key} FROM {by_id('dead_letters', 'd', key)} {for_update('d')}")
     for keys in in_parts(ids):
         locked = [id for (id,) in tx.rows(lock, keys=keys)]
         if locked:
@@ -33,7 +30,7 @@ def lock_letters(tx: Transaction, key: str, ids: Sequence[int] | None) -> Iterat
 
 def lock_letters_to_redrive(tx: Transaction, key: str, ids: Sequence[int] | None) -> Iterator[list[int]]:
     """As `lock_letters`, without the dead letters whose id another program has given to a message."""
-    in_queue = _statement(f"SELECT m.{key} FROM {by_id('messages', 'm', key)}")
+    in_queue = statement_of(f"SELECT m.{key} FROM {by_id('messages', 'm', key)}")
     for locked in lock_letters(tx, key, ids):
         in_use = {id for (id,) in tx.rows(in_queue, keys=listed(locked))}
         free = [id for id in locked if id not in in_use]
@@ -43,7 +40,7 @@ def lock_letters_to_redrive(tx: Transaction, key: str, ids: Sequence[int] | None
 
 def delete_locked_letters(tx: Transaction, key: str, ids: Sequence[int]) -> int:
     """Delete dead letters that this transaction has locked. Returns their number."""
-    return tx.change(_statement(f"DELETE d FROM {by_id('dead_letters', 'd', key)}"), keys=listed(ids))
+    return tx.change(statement_of(f"DELETE d FROM {by_id('dead_letters', 'd', key)}"), keys=listed(ids))
 
 
 def delete_letters(tx: Transaction, key: str, ids: Sequence[int] | None) -> int:
@@ -59,10 +56,10 @@ def read_messages(tx: Transaction, key: str, columns: str, ids: Ranges, limit: i
     rows: list[Row] = []
     if len(ids) == 1:
         in_range = f"{{messages}} AS m WHERE {key} BETWEEN :first AND :last"
-        query = _statement(f"SELECT {columns} FROM {in_range} ORDER BY {key} LIMIT :limit")
+        query = statement_of(f"SELECT {columns} FROM {in_range} ORDER BY {key} LIMIT :limit")
         rows += tx.rows(query, first=ids[0][0], last=ids[0][1], limit=limit)
     else:  # several ranges come from a list of ids
-        query = _statement(f"SELECT {columns} FROM {by_id('messages', 'm', key)} ORDER BY m.{key} LIMIT :limit")
+        query = statement_of(f"SELECT {columns} FROM {by_id('messages', 'm', key)} ORDER BY m.{key} LIMIT :limit")
         for keys in in_parts(id for first, last in ids for id in range(first, last + 1)):
             if len(rows) < limit:
                 rows += tx.rows(query, keys=keys, limit=limit - len(rows))

@@ -5,6 +5,7 @@ Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `b
 
 from __future__ import annotations
 
+from qstore.backends.dialects import DIALECTS
 from qstore.backends.mysql.sql import LIST_OF_BYTES, LISTED_BYTES, by_bytes, by_id, for_update
 from qstore.backends.sql import MYSQL_NOW as NOW
 from qstore.backends.sql import BatchStatement, Statement
@@ -123,7 +124,7 @@ LOCK_UNCLAIMED = Statement(f"SELECT 1 FROM {{messages}} WHERE seq = :seq AND NOT
 
 REWRITE = Statement("UPDATE {messages} SET event = :event WHERE seq = :seq")
 
-PEEKED = f"""seq, group_id, {states.attempts(states.ENDED_ATTEMPTS["mysql"])},
+PEEKED = f"""seq, group_id, {states.attempts(states.ended_attempts(DIALECTS["mysql"]))},
     {states.in_transport(NOW)} = 'in flight', event"""
 
 # Dead letters

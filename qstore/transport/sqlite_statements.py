@@ -5,6 +5,7 @@ Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `b
 `messages` and `groups` are the tables of the format. `formats/group_schedule.py` describes the side table.
 """
 
+from qstore.backends.dialects import DIALECTS
 from qstore.backends.sql import SCHEMA_VERSION, BatchStatement, Statement
 from qstore.formats import TRANSPORT
 from qstore.formats.group_schedule import DRAINED, REFRESHED, REMEMBERED, first_deliverable
@@ -222,7 +223,7 @@ DELETE = Statement("DELETE FROM {messages} WHERE seq = :seq")
 DELETE_MANY = Statement(f"DELETE FROM {{messages}} WHERE seq {IN_LIST} RETURNING CAST(group_id AS BLOB)")
 
 PEEK = range_or_list(f"""
-    SELECT seq, CAST(group_id AS BLOB), {states.attempts(states.ENDED_ATTEMPTS["sqlite"])},
+    SELECT seq, CAST(group_id AS BLOB), {states.attempts(states.ended_attempts(DIALECTS["sqlite"]))},
         {states.in_transport(":now")} = 'in flight', CAST(event AS BLOB)
       FROM {{messages}} AS m WHERE seq <chosen> ORDER BY seq LIMIT :limit
 """)

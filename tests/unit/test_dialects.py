@@ -1,4 +1,4 @@
-"""The higher layers use `backend_of` and `FRAGMENTS`, and never ask which database they have."""
+"""The higher layers use `backend_of` and the methods of `Dialect`, and never ask which database they have."""
 
 import re
 from pathlib import Path

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
+from functools import cache, partial
 from typing import Any, Literal, NamedTuple
 
-from qstore.calls.stores import OF_CALL, OF_CALLS, Table
+from qstore.backends.database.dialect import Dialect
+from qstore.calls.stores import Table, of_call, of_calls
 from qstore.common.lazy import load_on_use
 from qstore.queues.renewing import RenewalInsert
 
@@ -32,22 +34,30 @@ Kind = Literal[
 COLUMNS = "name, kind, result, until, kept_at"
 """The columns of a `Checkpoint`."""
 
-_SAVE = f"""
+
+@cache
+def _save_sql(sql: Dialect, *, if_renewed: bool = False) -> str:
+    source = "FROM renewed" if if_renewed else f"WHERE {sql.limit_lock_wait}"
+    return f"""
     INSERT INTO {{steps}} (queue, message_id, {COLUMNS})
-    SELECT CAST(:queue AS text), CAST(:id AS bigint), CAST(:name AS text), CAST(:kind AS text), CAST(:result AS text),
-           CAST(:until AS double precision), CAST(:started_at AS double precision)
-     WHERE <bounded>
+    SELECT {sql.text(":queue")}, {sql.bigint(":id")}, {sql.text(":name")}, {sql.text(":kind")}, {sql.text(":result")},
+           {sql.double(":until")}, {sql.double(":started_at")}
+     {source}
     ON CONFLICT (queue, message_id, name) DO UPDATE
     SET kind = excluded.kind, result = excluded.result, until = excluded.until, kept_at = excluded.kept_at"""
 
-_SAVE_IF_RENEWED = _SAVE.replace("WHERE <bounded>", "FROM renewed")
 
-_END_WAITS = f"""
-    UPDATE {{steps}} SET kind = CAST(:kind AS text), result = CAST(:value AS text), until = <now>
-     WHERE {OF_CALLS} AND <bounded>"""
+@cache
+def _end_waits_sql(sql: Dialect) -> str:
+    return f"""
+    UPDATE {{steps}} SET kind = {sql.text(":kind")}, result = {sql.text(":value")}, until = {sql.now}
+     WHERE {of_calls(sql)} AND {sql.limit_lock_wait}"""
 
-_TAKE = f"""
-    DELETE FROM {{steps}} WHERE <row id> <in> (SELECT <row id> FROM {{steps}} WHERE {OF_CALLS} <skip locked>)
+
+@cache
+def _take_sql(sql: Dialect) -> str:
+    return f"""
+    DELETE FROM {{steps}} WHERE {sql.unlocked_rows("{steps}", of_calls(sql))}
     RETURNING message_id, name, kind, CASE WHEN kind NOT IN ('step', 'signal') THEN result END, until, kept_at"""
 
 
@@ -116,12 +126,12 @@ class Steps(Table):
 
     def of_call(self, queue: str, id: int) -> list[Checkpoint]:
         """Return the checkpoints of a call."""
-        rows = self._read(f"SELECT {COLUMNS} FROM {{steps}} WHERE {OF_CALL}", queue=queue, id=id)
+        rows = self._read(f"SELECT {COLUMNS} FROM {{steps}} WHERE {of_call(self._sql)}", queue=queue, id=id)
         return list(map(Checkpoint._make, rows))
 
     def has_begun(self, queue: str, id: int) -> bool:
         """Whether a call has begun a step, a sleep or a wait."""
-        return bool(self._read(f"SELECT 1 FROM {{steps}} WHERE {OF_CALL} LIMIT 1", queue=queue, id=id))
+        return bool(self._read(f"SELECT 1 FROM {{steps}} WHERE {of_call(self._sql)} LIMIT 1", queue=queue, id=id))
 
     def uncounted_attempts(self, queue: str, id: int, attempt: int) -> int:
         """Return how many attempts no longer count, because a later attempt has finished a step.
@@ -129,7 +139,7 @@ class Steps(Table):
         The marker row `BEGUN` stores this number. It is ignored unless it is below `attempt`, because a redrive counts
         the attempts from 0 again.
         """
-        rows = self._read(f"SELECT until FROM {{steps}} WHERE {OF_CALL} AND name = ''", queue=queue, id=id)
+        rows = self._read(f"SELECT until FROM {{steps}} WHERE {of_call(self._sql)} AND name = ''", queue=queue, id=id)
         for (count,) in rows:
             if count and count < attempt:
                 return int(count)
@@ -137,42 +147,48 @@ class Steps(Table):
 
     def save(self, queue: str, id: int, checkpoint: Checkpoint) -> None:
         """Add or replace a checkpoint."""
-        self._change(_SAVE, queue=queue, id=id, **checkpoint._asdict())
+        self._change(_save_sql(self._sql), queue=queue, id=id, **checkpoint._asdict())
 
     @staticmethod
     def save_in_renewal(queue: str, id: int, checkpoint: Checkpoint) -> RenewalInsert:
         """Return `save` as a part of the statement that renews the lease of the call."""
-        return RenewalInsert(_SAVE_IF_RENEWED, {"queue": queue, "id": id, **checkpoint._asdict()})
+        return RenewalInsert(partial(_save_sql, if_renewed=True), {"queue": queue, "id": id, **checkpoint._asdict()})
 
     def named(self, queue: str, ids: Sequence[int], name: str) -> dict[int, Checkpoint]:
         """Return the checkpoint with this name, for each of these calls that has one."""
-        text = f"SELECT message_id, {COLUMNS} FROM {{steps}} WHERE {OF_CALLS} AND name = CAST(:name AS text)"
+        sql = self._sql
+        text = f"SELECT message_id, {COLUMNS} FROM {{steps}} WHERE {of_calls(sql)} AND name = {sql.text(':name')}"
         return {id: Checkpoint(*row) for id, *row in self._read(text, queue=queue, ids=ids, name=name)}
 
     def set_result(self, queue: str, id: int, name: str, result: str) -> None:
         """Change only the result of a checkpoint."""
-        text = f"UPDATE {{steps}} SET result = CAST(:result AS text) WHERE {OF_CALL} AND name = CAST(:name AS text)"
-        self._change(f"{text} AND <bounded>", queue=queue, id=id, name=name, result=result)
+        sql = self._sql
+        text = (
+            f"UPDATE {{steps}} SET result = {sql.text(':result')} WHERE {of_call(sql)} AND name = {sql.text(':name')}"
+        )
+        self._change(f"{text} AND {sql.limit_lock_wait}", queue=queue, id=id, name=name, result=result)
 
     def delete_since(self, queue: str, id: int, started_at: float) -> None:
         """Delete the steps, sleeps and waits of a call that have started at this time or later."""
-        is_later = "kept_at >= CAST(:start AS double precision) AND kind NOT IN ('begun', 'undoable', 'cancelling')"
-        self._change(f"DELETE FROM {{steps}} WHERE {OF_CALL} AND {is_later}", queue=queue, id=id, start=started_at)
+        sql = self._sql
+        is_later = f"kept_at >= {sql.double(':start')} AND kind NOT IN ('begun', 'undoable', 'cancelling')"
+        self._change(f"DELETE FROM {{steps}} WHERE {of_call(sql)} AND {is_later}", queue=queue, id=id, start=started_at)
 
     def end_waits(self, queue: str, ids: Sequence[int], value: str | None) -> None:
         """End the open wait of each of these calls with the JSON `value` of its signal, or with None as a timeout."""
         kind = "no signal" if value is None else "signal"
-        self._change(f"{_END_WAITS} AND kind = 'waiting'", queue=queue, ids=ids, kind=kind, value=value)
+        self._change(f"{_end_waits_sql(self._sql)} AND kind = 'waiting'", queue=queue, ids=ids, kind=kind, value=value)
 
     def end_wait_for_calls(self, queue: str, id: int, digest: str, failure: str | None) -> None:
         """End the wait for the list of calls that has this digest. `failure`: the JSON of a `Failure`."""
-        text = f"{_END_WAITS} AND kind = 'waiting for calls' AND result = CAST(:digest AS text)"
+        sql = self._sql
+        text = f"{_end_waits_sql(sql)} AND kind = 'waiting for calls' AND result = {sql.text(':digest')}"
         kind = "calls ended" if failure is None else "call failed"
         self._change(text, queue=queue, ids=[id], kind=kind, value=failure, digest=digest)
 
     def take(self, queue: str, ids: Sequence[int]) -> dict[int, list[Checkpoint]]:
         """Delete the checkpoints of some calls, and return them without the results of steps and signals."""
         taken: dict[int, list[Checkpoint]] = {}
-        for id, *columns in self._returning(_TAKE, queue=queue, ids=ids):
+        for id, *columns in self._returning(_take_sql(self._sql), queue=queue, ids=ids):
             taken.setdefault(id, []).append(Checkpoint(*columns))
         return taken

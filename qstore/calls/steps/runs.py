@@ -23,6 +23,7 @@ class Runs(Table):
 
         `duration`: the seconds of this run. `run_time`: the seconds of the runs that no attempt has counted yet.
         """
+        sql = self._sql
         started_at = call.started_at
         if started_at is None:
             started_at = self._stores.now() - duration
@@ -30,7 +31,7 @@ class Runs(Table):
             failure = self._storable(failure)
         key, tables = self._stores.tables_of(call.queue, "messages", "dead_letters")
         column = "event" if key == "seq" else "payload_data"
-        of_call = f"{key} = CAST(:id AS bigint)"
+        of_call = f"{key} = {sql.bigint(':id')}"
         for table in tables:
             # Read the message again: the task can have changed the objects in `call`, such as its headers.
             rows = self._returning(f"SELECT {column} FROM {table} WHERE {of_call}", id=call.id)
@@ -40,7 +41,7 @@ class Runs(Table):
             if stored is not None:
                 with suppress(InvalidInput):  # another program has written a value that qstore cannot store
                     changed = stored.with_runs(started_at, run_time, failure)
-                    update = f"UPDATE {table} SET {column} = CAST(:json AS text) WHERE {of_call}"
+                    update = f"UPDATE {table} SET {column} = {sql.text(':json')} WHERE {of_call}"
                     self._change(update, id=call.id, json=changed)
             return
 

@@ -2,35 +2,51 @@
 
 from __future__ import annotations
 
-from qstore.calls.parking import IS_ASLEEP, IS_OLD_SIGNAL, WAIT_START, Parked
+from functools import cache
+
+from qstore.backends.database.dialect import Dialect
+from qstore.calls.parking import WAIT_START, Parked, is_asleep, is_old_signal
 from qstore.calls.steps import Steps
 from qstore.calls.stored import CallId
 from qstore.calls.stores import CallStores, Table, by_queue
 
 LONGEST_NAME = 500
 
-_ADD = """
-    INSERT INTO {signals} (name, value, kept_until)
-    SELECT CAST(:name AS text), CAST(:value AS text), <now> + CAST(:keep AS double precision) WHERE <bounded>
+
+@cache
+def _add_sql(sql: Dialect) -> str:
+    return f"""
+    INSERT INTO {{signals}} (name, value, kept_until)
+    SELECT {sql.text(":name")}, {sql.text(":value")}, {sql.now} + {sql.double(":keep")} WHERE {sql.limit_lock_wait}
     ON CONFLICT (name) DO UPDATE SET value = excluded.value, kept_until = excluded.kept_until
-     WHERE {signals}.kept_until <= <now>"""
+     WHERE {{signals}}.kept_until <= {sql.now}"""
 
-_GET = "SELECT value FROM {signals} WHERE name = CAST(:name AS text) AND kept_until > <now>"
 
-_GET_LATEST = """
-    SELECT value, CASE WHEN kept_until <= <now> THEN kept_until END FROM {signals} WHERE name = CAST(:name AS text)"""
+@cache
+def _get_sql(sql: Dialect) -> str:
+    return f"SELECT value FROM {{signals}} WHERE name = {sql.text(':name')} AND kept_until > {sql.now}"
 
-_TAKE_WAITING = f"""
-    UPDATE {{parked}} SET key = '' WHERE <row id> <in> (
-      SELECT <row id> FROM {{parked}} AS p
-       WHERE reason = 'signal' AND key = CAST(:name AS text) AND {IS_ASLEEP}
-         AND (CAST(:expired_at AS double precision) IS NULL OR CAST(:expired_at AS double precision) > {WAIT_START})
-      <skip locked>)
-    RETURNING queue, message_id"""
 
-_DELETE_OLD = f"""
-    DELETE FROM {{signals}} WHERE <row id> <in> (
-      SELECT <row id> FROM {{signals}} WHERE {IS_OLD_SIGNAL} LIMIT 10000 <skip locked>)"""
+@cache
+def _get_latest_sql(sql: Dialect) -> str:
+    return f"""
+    SELECT value, CASE WHEN kept_until <= {sql.now} THEN kept_until END
+      FROM {{signals}} WHERE name = {sql.text(":name")}"""
+
+
+@cache
+def _take_waiting_sql(sql: Dialect) -> str:
+    expired_at = sql.double(":expired_at")
+    is_waiting = f"""reason = 'signal' AND key = {sql.text(":name")} AND {is_asleep(sql)}
+         AND ({expired_at} IS NULL OR {expired_at} > {WAIT_START})"""
+    rows = sql.unlocked_rows("{parked} AS p", is_waiting)
+    return f"UPDATE {{parked}} SET key = '' WHERE {rows} RETURNING queue, message_id"
+
+
+@cache
+def _delete_old_sql(sql: Dialect) -> str:
+    rows = sql.unlocked_rows("{signals}", f"{is_old_signal(sql)} LIMIT 10000")
+    return f"DELETE FROM {{signals}} WHERE {rows}"
 
 
 class Signals(Table):
@@ -40,16 +56,16 @@ class Signals(Table):
 
     def add(self, name: str, value: str, keep: float) -> bool:
         """Store a signal for `keep` seconds. Returns False, and stores nothing, if a signal of this name is stored."""
-        return self._change(_ADD, name=name, value=value, keep=keep) > 0
+        return self._change(_add_sql(self._sql), name=name, value=value, keep=keep) > 0
 
     def get(self, name: str) -> str | None:
         """Return the value of a stored signal. None if there is none, or if it has expired."""
-        rows = self._read(_GET, name=name)
+        rows = self._read(_get_sql(self._sql), name=name)
         return str(rows[0][0]) if rows else None
 
     def latest(self, name: str) -> tuple[str, float | None] | None:
         """Return the value of a stored signal, and the time of its expiry if that has passed."""
-        rows = self._read(_GET_LATEST, name=name)
+        rows = self._read(_get_latest_sql(self._sql), name=name)
         if not rows:
             return None
         value, expired_at = rows[0]
@@ -62,7 +78,7 @@ class Signals(Table):
 
         `expired_at`: when the signal has expired, if it has. Then only the calls that began to wait before that get it.
         """
-        rows = self._returning(_TAKE_WAITING, name=name, expired_at=expired_at)
+        rows = self._returning(_take_waiting_sql(self._sql), name=name, expired_at=expired_at)
         waiting = [CallId(*row) for row in rows]
         for queue, ids in by_queue(waiting).items():
             Steps(self._stores).end_waits(queue, ids, value)
@@ -70,7 +86,7 @@ class Signals(Table):
 
     def delete_old(self) -> None:
         """Delete a batch of expired signals."""
-        self._change(_DELETE_OLD)
+        self._change(_delete_old_sql(self._sql))
 
 
 def send_signal(stores: CallStores, name: str, value: str, keep: float) -> bool:

@@ -5,13 +5,14 @@ from __future__ import annotations
 from qstore.backends.sql import Statement
 from qstore.explore.durations import format_duration
 from qstore.explore.explain.explanation import Explanation, ending_delay, explain_dead_letter, fetch_row, time_until
-from qstore.explore.rows import states
 from qstore.explore.rows.columns import to_seconds
 from qstore.explore.rows.filters import check_id
 from qstore.explore.rows.reading import Reader
 
-_QUEUED = Statement(f"""
-    SELECT {states.QUEUED} AS state, receipt_handle, enqueued_at, visible_at, attempt,
+
+def _queued(state: str) -> Statement:
+    return Statement(f"""
+    SELECT {state} AS state, receipt_handle, enqueued_at, visible_at, attempt,
       CASE WHEN visible_at <= :now THEN (SELECT count(*) FROM {{messages}} AS o WHERE o.visible_at <= :now
         AND (o.enqueued_at < m.enqueued_at OR o.enqueued_at = m.enqueued_at AND o.id < m.id)) END AS ahead
     FROM {{messages}} AS m WHERE id = :id
@@ -21,7 +22,7 @@ _QUEUED = Statement(f"""
 def explain_queued(reader: Reader, id: int) -> Explanation:
     """Explain what a message of a localqueue waits for."""
     id = check_id("id", id)
-    now, row = fetch_row(reader, Statement(reader.adapted(_QUEUED.text)), id=id)
+    now, row = fetch_row(reader, _queued(reader.queued_state()), id=id)
     if row is None and (dead := explain_dead_letter(reader, "id", id, now)):
         return dead
     if row is None:

@@ -11,7 +11,7 @@ from qstore.explore.rows.columns import as_text, to_dicts
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import columns_of
 from qstore.explore.rows.statements import fetch, select
-from qstore.explore.rows.states import IS_NO_PLACEHOLDER
+from qstore.explore.rows.states import is_no_placeholder
 
 EDGES = (0, 1, 10, 60, 600, 3_600, 6 * 3_600, 86_400, 7 * 86_400)
 """The lower limits of the ranges of age, in seconds."""
@@ -33,7 +33,7 @@ def blockage(reader: Reader, long: timedelta, parked: Sequence[int] = ()) -> Blo
     """
     groups = select("groups", reader, None)
     is_blocked = "state IN ('in flight', 'delayed') AND messages > 1 AND (age > :long OR lease_left > :long)"
-    is_blocked += f" AND {IS_NO_PLACEHOLDER}"
+    is_blocked += f" AND {is_no_placeholder(reader.sql)}"
     if parked:
         is_blocked += f" AND head NOT IN ({', '.join(f'{id:d}' for id in parked)})"
     microseconds = long // timedelta(microseconds=1)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from math import inf
 from types import NoneType
 from typing import Any, Literal
 
+from qstore.backends.database.dialect import Dialect
 from qstore.common.clock import EPOCH
 
 Rows = Sequence[Sequence[Any]]
@@ -26,12 +27,15 @@ class Column:
 
     name: str
     kind: Kind
-    sql: str = ""
+    sql: str | Callable[[Dialect], str] = ""
 
-    @property
-    def alias(self) -> str:
-        """The name in SQL, where `key` can be a reserved word."""
-        return "<key column>" if self.name == "key" else self.name
+    def alias(self, sql: Dialect) -> str:
+        """Return the name in SQL, where `key` can be a reserved word."""
+        return sql.key_column if self.name == "key" else self.name
+
+    def expression(self, sql: Dialect) -> str:
+        """Return the SQL that computes the column."""
+        return self.sql(sql) if callable(self.sql) else self.sql or self.alias(sql)
 
 
 def transposed(columns: Sequence[Column], rows: Rows) -> list[Sequence[Any]]:

@@ -16,7 +16,7 @@ from qstore.discovery import StoreLocation
 from qstore.explore.engine import UNBUFFERED
 from qstore.explore.rows.columns import Rows
 from qstore.formats.naming import MYSQL
-from qstore.orm.call_functions import KIND_IN_FILE, KIND_ON_MYSQL, KIND_ON_SERVER
+from qstore.orm.call_functions import kind_in_file, kind_on_mysql, kind_on_postgresql
 from qstore.orm.mysql import exact, from_microseconds
 
 PORTION = 1_000
@@ -32,8 +32,8 @@ class Reads(NamedTuple):
     """Yields the rows of a query, without holding all of them in memory."""
     sizes: Callable[[Connection, StoreLocation], tuple[int, int | None]]
     """Returns the bytes of a store, and those of its write-ahead log."""
-    kind: str
-    """The `kind` of the JSON text `<payload>`."""
+    kind: Callable[[str], str]
+    """Returns the `kind` of a JSON text."""
     as_bytes: str
     """A text as UTF-8. The result can end after `{size}` characters."""
     length: str
@@ -70,7 +70,7 @@ _SQLITE = Reads(
     columns=_columns_in_file,
     portions=_portions_of_file,
     sizes=_sizes_of_file,
-    kind=KIND_IN_FILE,
+    kind=kind_in_file,
     as_bytes="CAST({0} AS BLOB)",
     length="length({bytes})",
     timestamp="strftime('%Y-%m-%d %H:%M:%f', CAST({0} AS FLOAT) / 1000000, 'unixepoch')",
@@ -102,7 +102,7 @@ _POSTGRESQL = Reads(
     columns=_columns_on_postgresql,
     portions=_portions_on_postgresql,
     sizes=_sizes_on_postgresql,
-    kind=KIND_ON_SERVER,
+    kind=kind_on_postgresql,
     as_bytes="convert_to(substr({0}, 1, {size}), 'UTF8')",
     length="octet_length({0})",
     timestamp="to_timestamp(CAST({0} AS FLOAT) / 1000000)",
@@ -144,7 +144,7 @@ _MYSQL = Reads(
     columns=_columns_on_mysql,
     portions=_portions_on_mysql,
     sizes=_sizes_on_mysql,
-    kind=KIND_ON_MYSQL,
+    kind=kind_on_mysql,
     as_bytes="CAST(substr({0}, 1, {size}) AS BINARY)",
     length="octet_length({0})",
     timestamp=from_microseconds("{0}"),

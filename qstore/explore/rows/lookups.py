@@ -6,13 +6,15 @@ that qstore has never opened has no side tables, so there the queries of this mo
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
-from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.database.dialect import Dialect, has_one_writer
+from qstore.backends.dialects import DIALECTS
 from qstore.explore.rows import states
 from qstore.explore.rows.reading import Reader
 from qstore.formats.naming import MYSQL
-from qstore.queues.states import ENDED, IS_STUCK, is_backlog
+from qstore.queues.states import IS_STUCK, ended_attempts, is_backlog
 
 _IS_STALE = "s.locked_until = -9e999"
 
@@ -48,36 +50,43 @@ _IN_FILE = OfTransport(
       ) AS s CROSS JOIN {{messages}} AS m ON m.seq = (SELECT o.seq {_FIRST_HELD})""",
     waits=f"""(SELECT CASE WHEN {_IS_STALE} THEN {states.WAITS} ELSE s.head_seq < m.seq OR s.locked_until >= :now END
       FROM {{group_schedule}} AS s WHERE s.group_id = m.group_id)""",
-    ended=ENDED,
+    ended=ended_attempts(DIALECTS["sqlite"]),
     holder=f"""(SELECT (SELECT o.seq {_FIRST_HELD}) FROM {{group_schedule}} AS s
-      WHERE s.group_id = <text :group_id> AND (s.locked_until >= :now OR {_IS_STALE}))""",
+      WHERE s.group_id = CAST(:group_id AS text) AND (s.locked_until >= :now OR {_IS_STALE}))""",
     free="""SELECT group_id, priority, last_claimed_at, head_seq AS head FROM {group_schedule}
       WHERE head_seq IS NOT NULL AND (locked_until IS NULL OR locked_until < :now)""",
 )
 
 
-def _on_server(first_of_group: str) -> OfTransport:
-    """Return the SQL for a server. `first_of_group`: the first seq of `<group>` that is not stuck."""
+def _on_server(sql: Dialect, first_of_group: Callable[[str], str]) -> OfTransport:
+    """Return the SQL for a server. `first_of_group` returns the first seq of a group that is not stuck."""
     return OfTransport(
         held="""SELECT head AS id, 'in flight' AS state FROM {groups} WHERE until >= :now AND holder <> '__parked__'
       UNION ALL SELECT head, 'delayed' FROM {groups} WHERE parked_until > 0 AND parked_until >= :now""",
-        waits=f"""({first_of_group.replace("<group>", "m.group_id")} < m.seq
+        waits=f"""({first_of_group("m.group_id")} < m.seq
       OR (SELECT until >= :now FROM {{groups}} AS g WHERE g.group_id = m.group_id))""",
-        ended=ENDED,
-        holder="(SELECT head FROM {groups} WHERE group_id = <text :group_id>)",
+        ended=ended_attempts(sql),
+        holder=f"(SELECT head FROM {{groups}} WHERE group_id = {sql.text(':group_id')})",
         free=f"""SELECT group_id, priority, last_claimed_at, head FROM {{groups}} AS g
-      WHERE (until IS NULL OR until < :now) AND {first_of_group.replace("<group>", "g.group_id")} IS NOT NULL""",
+      WHERE (until IS NULL OR until < :now) AND {first_of_group("g.group_id")} IS NOT NULL""",
     )
 
 
-# With `o.group_id = …`, the planner can expect to find the group soon in the order of seq, and read the whole table.
-_ON_POSTGRESQL = _on_server(f"""(SELECT CASE WHEN o.group_id = <group> THEN o.seq END FROM {{messages}} AS o
-      WHERE o.group_id >= <group> AND NOT {IS_STUCK} ORDER BY o.group_id, o.seq LIMIT 1)""")
+def _first_on_postgresql(group: str) -> str:
+    # With `o.group_id = …`, the planner can expect to find the group soon in the order of seq, and read all rows.
+    return f"""(SELECT CASE WHEN o.group_id = {group} THEN o.seq END FROM {{messages}} AS o
+      WHERE o.group_id >= {group} AND NOT {IS_STUCK} ORDER BY o.group_id, o.seq LIMIT 1)"""
 
-_ON_MYSQL = _on_server(f"""(SELECT o.seq FROM {{messages}} AS o
-      WHERE o.group_id = <group> AND NOT {IS_STUCK} ORDER BY o.group_id, o.seq LIMIT 1)""")
 
-_ON_SERVERS = {"postgresql": _ON_POSTGRESQL, **dict.fromkeys(MYSQL, _ON_MYSQL)}
+def _first_on_mysql(group: str) -> str:
+    return f"""(SELECT o.seq FROM {{messages}} AS o
+      WHERE o.group_id = {group} AND NOT {IS_STUCK} ORDER BY o.group_id, o.seq LIMIT 1)"""
+
+
+_ON_SERVERS = {
+    "postgresql": _on_server(DIALECTS["postgresql"], _first_on_postgresql),
+    **dict.fromkeys(MYSQL, _on_server(DIALECTS["mysql"], _first_on_mysql)),
+}
 
 OF_FORMAT = OfTransport(
     held=f"SELECT seq AS id, {states.STORED} AS state FROM {{messages}} AS o WHERE {states.IS_HELD}",
@@ -100,15 +109,17 @@ def held(reader: Reader) -> str:
     The query can stop after `:searched` rows. It reads the messages that are due first, so that it finds those in
     flight, whose leases are short.
     """
+    sql = reader.sql
     if reader.place.kind.has_groups:
         return of_transport(reader).held
-    rows = reader.adapted(f"SELECT id, {states.QUEUED} AS state FROM {{messages}} AS m")
+    select = f"SELECT id, {reader.queued_state()} AS state"
+    rows = f"{select} FROM {{messages}} AS m"
     if not _has_ready(reader):
         return f"{rows} WHERE visible_at > :now ORDER BY visible_at LIMIT :searched"
     # Another program leaves `ready` true when it sends with a delay, or receives.
-    first = "SELECT * FROM {messages} WHERE <is ready> ORDER BY enqueued_at, id LIMIT :cap"
-    return f"""({rows.replace("{messages}", f"({first})")} WHERE visible_at > :now)
-      UNION ALL ({rows} WHERE <is not ready> AND visible_at > :now ORDER BY visible_at LIMIT :searched)"""
+    first = f"SELECT * FROM {{messages}} WHERE {sql.is_true('ready')} ORDER BY enqueued_at, id LIMIT :cap"
+    return f"""({select} FROM ({first}) AS m WHERE visible_at > :now)
+      UNION ALL ({rows} WHERE {sql.is_false("ready")} AND visible_at > :now ORDER BY visible_at LIMIT :searched)"""
 
 
 def backlog(reader: Reader) -> str:
@@ -116,14 +127,15 @@ def backlog(reader: Reader) -> str:
 
     It has their `id`, and `since` when they are ready. It can stop after `:cap` rows.
     """
+    sql = reader.sql
     if reader.place.kind.has_groups:
         free = is_backlog(":now")
-        return f"SELECT seq AS id, CAST(NULL AS <bigint type>) AS since FROM {{messages}} WHERE {free} LIMIT :cap"
+        return f"SELECT seq AS id, CAST(NULL AS {sql.bigint_type}) AS since FROM {{messages}} WHERE {free} LIMIT :cap"
     rows = "SELECT id, visible_at AS since FROM {messages} WHERE visible_at <= :now"
     if not _has_ready(reader):
         return f"{rows} ORDER BY visible_at LIMIT :cap"
-    return f"""({rows} AND <is ready> ORDER BY enqueued_at, id LIMIT :cap)
-      UNION ALL ({rows} AND <is not ready> ORDER BY visible_at LIMIT :cap)"""
+    return f"""({rows} AND {sql.is_true("ready")} ORDER BY enqueued_at, id LIMIT :cap)
+      UNION ALL ({rows} AND {sql.is_false("ready")} ORDER BY visible_at LIMIT :cap)"""
 
 
 def _has_ready(reader: Reader) -> bool:

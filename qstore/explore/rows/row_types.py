@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from qstore.backends.database.dialect import Dialect
 from qstore.discovery import StoreLocation
 from qstore.explore.rows import states
 from qstore.explore.rows.columns import Column, Kind
@@ -27,13 +28,26 @@ class _Kind:
     """The order, if it is not that of the key."""
 
 
-def _time_left(column: str, per_second: int, when: str) -> str:
-    return f"CASE WHEN {when} THEN {between(NOW, microseconds(column, per_second))} END"
+def instant(column: str, per_second: int) -> Column:
+    """Return the column for a stored time."""
+    return Column(column, "instant", lambda sql: microseconds(sql, column, per_second))
 
 
-def _age(column: str, per_second: int) -> str:
-    return between(microseconds(column, per_second), NOW)
+def _time_left(column: str, per_second: int, when: str) -> Callable[[Dialect], str]:
+    return lambda sql: f"CASE WHEN {when} THEN {between(sql, NOW, microseconds(sql, column, per_second))} END"
 
+
+def _age(sql: Dialect, column: str, per_second: int) -> str:
+    return between(sql, microseconds(sql, column, per_second), NOW)
+
+
+def no_text(sql: Dialect) -> str:
+    """Return a NULL of the type text."""
+    return f"CAST(NULL AS {sql.text_type})"
+
+
+QUEUED_STATE = Column("state", "word", states.queued)
+"""For a localqueue that records which messages were given back. `Reader.queued_state` suits any localqueue."""
 
 NOW = ":now_microseconds"
 
@@ -51,7 +65,7 @@ KINDS = {
             Column("state", "word", states.MESSAGE),
             Column("event", "payload"),
             Column("locked_by", "text"),
-            Column("lock_expiry", "instant", microseconds("lock_expiry", 1)),
+            instant("lock_expiry", 1),
             Column("lease_left", "duration", _time_left("lock_expiry", 1, _HELD)),
         ),
     ),
@@ -82,15 +96,15 @@ KINDS = {
             Column(
                 "last_claimed_at",
                 "instant",
-                f"CASE WHEN last_claimed_at > 0 THEN {microseconds('last_claimed_at', 1)} END",
+                lambda sql: f"CASE WHEN last_claimed_at > 0 THEN {microseconds(sql, 'last_claimed_at', 1)} END",
             ),
             Column(
                 "age",
                 "duration",
-                f"CASE WHEN last_claimed_at > 0 THEN {_age('last_claimed_at', 1)} END",
+                lambda sql: f"CASE WHEN last_claimed_at > 0 THEN {_age(sql, 'last_claimed_at', 1)} END",
             ),
             Column("locked_by", "text"),
-            Column("lock_expiry", "instant", microseconds("lock_expiry", 1)),
+            instant("lock_expiry", 1),
             Column("lease_left", "duration", _time_left("lock_expiry", 1, "lock_expiry IS NOT NULL")),
         ),
         # The groups that have been blocked longest come first, and those without messages last.
@@ -103,12 +117,12 @@ KINDS = {
         "id",
         (
             Column("id", "integer"),
-            Column("state", "word", states.QUEUED),
+            QUEUED_STATE,
             Column("payload_type", "text"),
             Column("payload", "payload", "payload_data"),
-            Column("enqueued_at", "instant", microseconds("enqueued_at", 1000)),
-            Column("age", "duration", _age("enqueued_at", 1000)),
-            Column("visible_at", "instant", microseconds("visible_at", 1000)),
+            instant("enqueued_at", 1000),
+            Column("age", "duration", lambda sql: _age(sql, "enqueued_at", 1000)),
+            instant("visible_at", 1000),
             Column("lease_left", "duration", _time_left("visible_at", 1000, "visible_at > :now")),
             Column("attempt", "integer"),
             Column("receipt_handle", "text"),
@@ -123,7 +137,7 @@ KINDS = {
             Column("group_id", "text"),
             Column("reason", "text"),
             Column("attempts", "integer"),
-            Column("dead_at", "instant", microseconds("dead_at", 1)),
+            instant("dead_at", 1),
             Column("priority", "integer"),
             Column("event", "payload"),
         ),
@@ -136,8 +150,8 @@ KINDS = {
             Column("id", "integer"),
             Column("reason", "text"),
             Column("attempts", "integer"),
-            Column("dead_at", "instant", microseconds("dead_at", 1000)),
-            Column("enqueued_at", "instant", microseconds("enqueued_at", 1000)),
+            instant("dead_at", 1000),
+            instant("enqueued_at", 1000),
             Column("payload_type", "text"),
             Column("payload", "payload", "payload_data"),
         ),
@@ -145,13 +159,13 @@ KINDS = {
     "keys": _Kind(
         LOCALKV.name,
         "{kv}",
-        "<key column>",
+        "key",
         (
             Column("key", "text"),
             Column("state", "word", states.KEY),
             Column("size", "integer", "length(value)"),
             Column("value", "payload"),
-            Column("expires_at", "instant", microseconds("expires_at", 1000)),
+            instant("expires_at", 1000),
             Column("ttl_left", "duration", _time_left("expires_at", 1000, "expires_at IS NOT NULL")),
         ),
     ),
@@ -160,7 +174,7 @@ KINDS = {
 VERSION = Column("version", "text")
 """The last column of keys, if one of the stores has the format `localkv.v2`."""
 
-NO_VERSION = replace(VERSION, sql="CAST(NULL AS <text type>)")
+NO_VERSION = replace(VERSION, sql=no_text)
 """The column `version` for the keys of a `localkv.v1`, which is always NULL."""
 
 

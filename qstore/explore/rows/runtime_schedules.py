@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 from typing import Any, NamedTuple
 
+from qstore.backends.database.dialect import Dialect
 from qstore.calls.schedules import paging
 from qstore.calls.schedules.keys import DUE, RECORDS, ScheduleId, due_prefix, parse_due_key, time_text
 from qstore.calls.schedules.stored import Record
@@ -32,7 +33,10 @@ COLUMNS = (
     Column("last_call", "text"),
 )
 
-_IN_RANGE = "FROM {kv} WHERE <key column> >= :start AND <key column> < :end"
+
+@cache
+def _in_range(sql: Dialect) -> str:
+    return f"FROM {{kv}} WHERE {sql.key_column} >= :start AND {sql.key_column} < :end"
 
 
 class Overdue(NamedTuple):
@@ -85,12 +89,13 @@ def task_names(localkv: Reader) -> list[str]:
 
 def overdue(localkv: Reader, before: datetime) -> Iterator[Overdue]:
     """Count the ticks of each task that were due before a time."""
+    sql = localkv.sql
     for key in paging.first_of_each_task(partial(_rows, localkv), DUE):
         id, time = parse_due_key(key)
         if time < time_text(before):
             end = due_prefix(id.task) + time_text(before)
-            [(number,)] = fetch(localkv, f"SELECT count(*) {_IN_RANGE}", 0, start=key, end=end)[1]
-            stored = fetch(localkv, "SELECT value FROM {kv} WHERE <key column> = :key", 0, key=id.record_key)[1]
+            [(number,)] = fetch(localkv, f"SELECT count(*) {_in_range(sql)}", 0, start=key, end=end)[1]
+            stored = fetch(localkv, f"SELECT value FROM {{kv}} WHERE {sql.key_column} = :key", 0, key=id.record_key)[1]
             record = _record(id, stored[0][0]) if stored else None
             earliest = datetime.fromisoformat(time).replace(tzinfo=UTC)
             yield Overdue(id.task, record.queue if record else None, number, earliest)
@@ -99,7 +104,7 @@ def overdue(localkv: Reader, before: datetime) -> Iterator[Overdue]:
 def without_schedules(localkv: Reader) -> Reader:
     """Return a reader of the localkv's other keys."""
     for name, start in {"records": RECORDS, "due": DUE}.items():
-        localkv = localkv.where(f"substr(<key column>, 1, {len(start)}) <> :{name}", **{name: start})
+        localkv = localkv.where(f"substr({localkv.sql.key_column}, 1, {len(start)}) <> :{name}", **{name: start})
     return localkv
 
 
@@ -111,8 +116,9 @@ def definition_of(row: dict[str, Any]) -> str:
 
 
 def _rows(localkv: Reader, beginning: str, after: str | None, size: int, offset: int = 0) -> list[Any]:
-    query = f"SELECT <key column>, value {_IN_RANGE} AND <key column> <> :after"
-    query += " ORDER BY <key column> LIMIT :size OFFSET :offset"
+    sql = localkv.sql
+    query = f"SELECT {sql.key_column}, value {_in_range(sql)} AND {sql.key_column} <> :after"
+    query += f" ORDER BY {sql.key_column} LIMIT :size OFFSET :offset"
     limits = {"start": after or beginning, "end": first_after(beginning), "after": after or ""}
     return list(fetch(localkv, query, 0, **limits, size=size, offset=offset)[1])
 

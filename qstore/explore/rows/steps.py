@@ -29,7 +29,7 @@ from sqlalchemy import (
 
 from qstore.activity import ActivityRepository
 from qstore.activity.models import UtcDateTime
-from qstore.backends.database.dialects import expand
+from qstore.backends.dialects import sql_of
 from qstore.calls.places import Tables, connected, rows_in, stored_name
 from qstore.calls.rows import NO_TEXT, Part, Sql, constant, table
 from qstore.calls.steps.undos import HAS_UNDO, UNDOS, undo_name
@@ -100,7 +100,7 @@ def view_sql(queues: Sequence[Tables], dialect: Dialect) -> str:
 
 def empty_view_sql(dialect: Dialect) -> str:
     """Return a query with the columns of `view_sql` and no rows."""
-    types = {"instant": expand("<time type>", dialect), "number": "FLOAT", "truth": "BOOLEAN"}
+    types = {"instant": sql_of(dialect).time_type, "number": "FLOAT", "truth": "BOOLEAN"}
     nulls = ", ".join(f"CAST(NULL AS {types.get(each.kind, 'TEXT')}) AS {each.name}" for each in COLUMNS)
     return f"SELECT {nulls} WHERE 1 = 0"
 

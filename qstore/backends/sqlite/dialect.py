@@ -1,0 +1,102 @@
+"""The parts of the shared statements on SQLite. `database/dialect.py` says what each one means."""
+
+from __future__ import annotations
+
+from typing_extensions import override
+
+from qstore.backends.database.dialect import TimesAsParameters
+
+
+class SQLiteDialect(TimesAsParameters):
+    """The SQL of SQLite."""
+
+    has_row_locks = False
+    has_arrays = False
+    start_of_query = "((julianday('now') - 2440587.5) * 86400.0)"
+    ids_table = "json_each(:ids)"
+    in_ids = f"IN (SELECT value FROM {ids_table})"
+    row_id = "rowid"
+    limit_lock_wait = "1 = 1"
+    commit_without_sync = "1 = 1"
+    read_lazily = ""
+    no_rows = "WHERE 1 = 0"
+    key_column = "key"
+    backslash = "'\\'"
+    time_type = "TEXT"
+    text_type = "TEXT"
+    bigint_type = "BIGINT"
+    float_type = "FLOAT"
+    boolean_type = "BOOLEAN"
+    json_type = "TEXT"
+
+    @override
+    def typed(self, parameter: str, type: str) -> str:
+        return f"CAST({parameter} AS {type})"
+
+    @override
+    def before_query(self, seconds: float) -> str:
+        return f"datetime('now', '-{seconds} seconds')"
+
+    @override
+    def is_listed(self, column: str) -> str:
+        return f"{column} {self.in_ids}"
+
+    @override
+    def in_query(self, query: str) -> str:
+        return f"IN ({query})"
+
+    @override
+    def in_unlocked(self, query: str) -> str:
+        return f"IN ({query})"
+
+    @override
+    def unlocked_rows(self, table: str, condition: str) -> str:
+        return f"rowid IN (SELECT rowid FROM {table} WHERE {condition})"
+
+    @override
+    def delete_batch(self, table: str, condition: str) -> str:
+        return f"DELETE FROM {table} WHERE {self.limit_lock_wait} AND {self.unlocked_rows(table, condition)}"
+
+    @override
+    def lock_in_order(self, column: str) -> str:
+        return ""
+
+    @override
+    def if_row_locks(self, condition: str) -> str:
+        return "1 = 1"
+
+    @override
+    def lock_key(self, table: str) -> str:
+        return ""
+
+    @override
+    def try_key(self, table: str) -> str:
+        return ""
+
+    @override
+    def position(self, text: str, part: str) -> str:
+        return f"instr({text}, {part})"
+
+    @override
+    def least(self, *values: str) -> str:
+        return f"min({', '.join(values)})"
+
+    @override
+    def greatest(self, *values: str) -> str:
+        return f"max({', '.join(values)})"
+
+    @override
+    def quotient(self, dividend: str, divisor: int) -> str:
+        return f"({dividend}) / {divisor}"
+
+    @override
+    def is_true(self, column: str) -> str:
+        return column
+
+    @override
+    def is_false(self, column: str) -> str:
+        return f"NOT {column}"
+
+    @override
+    def undecoded(self, text: str) -> str:
+        return f"CAST({text} AS BLOB)"
