@@ -89,6 +89,8 @@ class AsyncLocalKvRepository(AsyncRepository):
         """As `LocalKvRepository.iter_prefix`, for `async for`."""
         return self._walk(self._sync._prefix(prefix))
 
+    purge_expired = awaited(LocalKvRepository.purge_expired)
+
     def typed(self, value_type: type[T] | TypeAdapter[T], *, prefix: str = "") -> AsyncTypedKeys[T]:
         """As `LocalKvRepository.typed`. This method is not awaited."""
         return AsyncTypedKeys(self, adapter_for(value_type, "value_type"), check_text("prefix", prefix, or_empty=True))
@@ -97,7 +99,6 @@ class AsyncLocalKvRepository(AsyncRepository):
         """As `LocalKvRepository.lock`, for `async with`. This method is not awaited."""
         return AsyncLock(self, name, ttl, wait)
 
-    purge_expired = awaited(LocalKvRepository.purge_expired)
     _next_part = awaited(LocalKvRepository._next_part)
 
     async def _walk(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
