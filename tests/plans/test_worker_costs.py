@@ -8,7 +8,7 @@ from tests.plans import worker_costs
 from tests.plans.fresh_process import in_fresh_process
 from tests.support import postgres
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
 MOST_CALLS = {"empty task": 133, "task with a row": 344}
@@ -32,7 +32,6 @@ def test_a_task_makes_hardly_more_calls_than_it_did(found, work):
     assert MOST_CALLS[work] / 2 < sum(found[work].values()) <= MOST_CALLS[work] * SLACK
 
 
-@pytest.mark.postgresql
 def test_a_plain_task_builds_nothing_for_other_features(found):
     used = {name for calls in found.values() for name, count in calls.items() if count >= 0.9}
     assert [name for name in used if any(part in name for part in UNUSED)] == []
