@@ -12,7 +12,7 @@ from unittest.mock import patch
 from qstore import NATIVE, Event, Lease, TransportRepository
 from qstore.backends.sql import Statement
 from qstore.backends.sqlite.file import Durability
-from qstore.transport import sqlite_statements as statements
+from qstore.transport.sqlite import statements
 from tests.benchmarks.filling import filled_transport
 from tests.benchmarks.lines import Line, at_least, at_most, faster, slower
 from tests.benchmarks.measuring import Contender, Contenders, Figures, Scale, interleaved, short, turns_per_checkpoint

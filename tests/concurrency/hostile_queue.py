@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from qstore.localqueue import sqlite as operations
+from qstore.localqueue.sqlite import operations
 from tests.concurrency.hostile import CONFLICTS, Command, Hostile
 
 DUE = "SELECT id FROM {messages} WHERE visible_at <= ? ORDER BY enqueued_at, id LIMIT ?"

@@ -8,8 +8,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from qstore.transport import Lease
-from qstore.transport import sqlite as operations
-from qstore.transport import sqlite_statements as statements
+from qstore.transport.sqlite import operations, statements
 from tests.concurrency.hostile import CONFLICTS, Command, Hostile
 from tests.support.reference import FairReferenceTransport, ReferenceTransport
 

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from sqlalchemy import URL, create_engine, make_url
 
 from qstore import TransportRepository
-from qstore.transport import postgresql_claims as claim_statements
+from qstore.transport.postgresql import claims as claim_statements
 from tests.concurrency.harness.broken import NAIVE_CLAIM
 from tests.concurrency.postgres_load import Plan, Worker, end_a_session, engine_arguments, through_asyncpg
 from tests.support import postgres

@@ -17,8 +17,8 @@ from qstore import NATIVE, TransportRepository
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import Statement
 from qstore.formats import FORMATS
-from qstore.localqueue import sqlite_statements as localqueue
-from qstore.transport import sqlite_statements as transport
+from qstore.localqueue.sqlite import statements as localqueue
+from qstore.transport.sqlite import statements as transport
 from tests.concurrency.differential import KINDS, pair
 from tests.support import histories
 

@@ -15,8 +15,8 @@ from sqlalchemy.orm import Session
 from qstore import LocalQueueRepository, TransportRepository
 from qstore.backends.database.transaction import StoreContext
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
-from qstore.localqueue.postgresql_statements import RELEASE_EXPIRED
-from qstore.transport.postgresql_claims import MAKE_AVAILABLE
+from qstore.localqueue.postgresql.statements import RELEASE_EXPIRED
+from qstore.transport.postgresql.claims import MAKE_AVAILABLE
 from tests.support import postgres
 from tests.support.backends import MOUNTED, ManualClock
 
@@ -257,7 +257,7 @@ def test_receive_finds_a_delayed_message_behind_many_locked_ones(engine: Engine,
 def test_open_transaction_costs_other_workers_no_statements_and_hides_nothing_after_its_end(
     store: Store, engine: Engine, server_clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("qstore.transport.postgresql_tidy.TIDY_CHANCE", 0)
+    monkeypatch.setattr("qstore.transport.postgresql.tidy.TIDY_CHANCE", 0)
     store.add_delayed([1, 5, *[0] * 8])
     server_clock.advance(2)
     statements: list[object] = []

@@ -18,8 +18,8 @@ from qstore import StaleLease, StoreBusy, TransportRepository
 from qstore.backends.database.errors import sqlstate
 from qstore.backends.database.transaction import StoreContext
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
-from qstore.transport import postgresql_statements as statements
-from qstore.transport.postgresql_tidy import tidy
+from qstore.transport.postgresql import statements
+from qstore.transport.postgresql.tidy import tidy
 from tests.concurrency.broken_statements import broken
 from tests.support import postgres
 from tests.support.backends import MOUNTED

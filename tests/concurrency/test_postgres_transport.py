@@ -15,9 +15,9 @@ from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy.orm import Session
 
 from qstore import StaleLease, StoreBusy, TransportRepository
-from qstore.transport import postgresql_claims as claim_statements
-from qstore.transport import postgresql_statements as statements
-from qstore.transport.postgresql_tidy import tidy
+from qstore.transport.postgresql import claims as claim_statements
+from qstore.transport.postgresql import statements
+from qstore.transport.postgresql.tidy import tidy
 from tests.concurrency.broken_statements import broken
 from tests.concurrency.postgres_load import Plan, end_a_session, run_workers
 from tests.support import postgres
@@ -191,7 +191,7 @@ def test_publish_fails_if_a_trigger_discards_the_message(url: URL) -> None:
 def test_redrive_of_many_messages_keeps_their_groups_while_another_worker_deletes_empty_groups(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("qstore.transport.postgresql.MAX_LOCKS", 1)
+    monkeypatch.setattr("qstore.transport.postgresql.operations.MAX_LOCKS", 1)
     transport: TransportRepository[str] = TransportRepository(engine, event_type=str, naming=MOUNTED)
     transport.publish_many([("g", "first"), ("h", "second")])
     for lease in transport.claim_many("w", 2):
@@ -206,7 +206,7 @@ def test_redrive_of_many_messages_keeps_their_groups_while_another_worker_delete
 @pytest.mark.parametrize("is_owner", [True, False])
 def test_workers_sometimes_vacuum_the_groups(url: URL, monkeypatch: pytest.MonkeyPatch, is_owner: bool) -> None:
     """Otherwise each claim would read the index entries of all groups that were claimed since the last autovacuum."""
-    monkeypatch.setattr("qstore.transport.postgresql_tidy.random.random", lambda: 0.0)
+    monkeypatch.setattr("qstore.transport.postgresql.tidy.random.random", lambda: 0.0)
     with postgres.connect(url) as connection:
         if not is_owner:
             role = f"worker_{url.database}"

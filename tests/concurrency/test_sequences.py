@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from qstore.localkv import sqlite as localkv
-from qstore.localqueue import postgresql_statements as localqueue_on_a_server
-from qstore.localqueue import sqlite_statements as localqueue
-from qstore.transport import postgresql_claims as claims_on_a_server
-from qstore.transport import postgresql_statements as transport_on_a_server
-from qstore.transport import sqlite_statements as transport
+from qstore.localqueue.postgresql import statements as localqueue_on_a_server
+from qstore.localqueue.sqlite import statements as localqueue
+from qstore.transport.postgresql import claims as claims_on_a_server
+from qstore.transport.postgresql import statements as transport_on_a_server
+from qstore.transport.sqlite import statements as transport
 from tests.concurrency.broken_statements import broken
 from tests.concurrency.harness.sequences import STORES, run_sequence
 from tests.support.backends import CHOSEN, IN_CI, ON_A_SERVER, backend_of, parameters

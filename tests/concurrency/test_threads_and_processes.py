@@ -11,7 +11,7 @@ import pytest
 from qstore import TransportRepository
 from qstore.backends.sql import Statement
 from qstore.backends.sqlite import write_lock
-from qstore.transport import sqlite_statements as statements
+from qstore.transport.sqlite import statements
 from tests.concurrency import ledger
 from tests.concurrency.workers import LEASE, drain, draining_worker
 from tests.support.backends import Backend

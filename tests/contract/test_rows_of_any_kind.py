@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from qstore import LocalQueueRepository, StaleLease, UndecodablePayload
-from qstore.localqueue.sqlite import count_available
+from qstore.localqueue.sqlite.operations import count_available
 from tests.contract.formats import each_format
 from tests.support.backends import Backend
 from tests.support.events import event

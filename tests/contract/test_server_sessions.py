@@ -7,7 +7,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from qstore import FormatError, LocalQueueRepository, TransportRepository
-from qstore.transport import postgresql_tidy
+from qstore.transport.postgresql import tidy as postgresql_tidy
 from tests.support.backends import MOUNTED
 
 pytestmark = pytest.mark.postgresql

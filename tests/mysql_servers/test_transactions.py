@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 import qstore
 from qstore import BackendUnsupported, Event, InvalidInput, StaleLease, StaleReceipt, StoreBusy
 from qstore.backends.mysql.server import check_version, server_of
-from qstore.transport import mysql_groups
+from qstore.transport.mysql import groups as mysql_groups
 from tests.mysql_servers import stress
 from tests.support import mysql
 from tests.support.conditions import wait_until

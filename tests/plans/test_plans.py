@@ -17,8 +17,8 @@ from qstore import NATIVE, Naming
 from qstore.backends.sql import BatchStatement, Statement
 from qstore.formats import FORMATS
 from qstore.localkv import sqlite as localkv
-from qstore.localqueue import sqlite_statements as localqueue
-from qstore.transport import sqlite_statements as transport
+from qstore.localqueue.sqlite import statements as localqueue
+from qstore.transport.sqlite import statements as transport
 from tests.support.backends import MOUNTED
 from tests.support.reference import ReferenceTransport
 

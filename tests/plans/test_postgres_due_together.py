@@ -6,8 +6,8 @@ import pytest
 from sqlalchemy import event
 
 from qstore import LocalQueueRepository
-from qstore.localqueue import postgresql
-from qstore.localqueue.postgresql_statements import MAX_RELEASED
+from qstore.localqueue.postgresql import operations as postgresql
+from qstore.localqueue.postgresql.statements import MAX_RELEASED
 from tests.support.backends import MOUNTED
 
 pytestmark = [pytest.mark.postgresql, pytest.mark.slow]

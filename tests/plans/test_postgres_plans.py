@@ -11,12 +11,10 @@ import pytest
 from qstore.backends.sql import Statement
 from qstore.localkv import postgresql as kv
 from qstore.localkv.interface import NO_END
-from qstore.localqueue import postgresql_statements as queue
-from qstore.localqueue.postgresql_statements import ACK as QUEUE_ACK
-from qstore.transport import postgresql_claims as claims
-from qstore.transport import postgresql_leases as leases
-from qstore.transport import postgresql_statements as transport
-from qstore.transport import postgresql_tidy as tidy
+from qstore.localqueue.postgresql import statements as queue
+from qstore.localqueue.postgresql.statements import ACK as QUEUE_ACK
+from qstore.transport.postgresql import claims, leases, tidy
+from qstore.transport.postgresql import statements as transport
 from tests.plans.postgres_plans import described, explained, nodes, prepare
 from tests.support import postgres
 from tests.support.backends import MOUNTED

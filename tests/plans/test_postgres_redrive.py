@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from qstore.localqueue import postgresql_statements as queue
+from qstore.localqueue.postgresql import statements as queue
 from qstore.queues.ids import chosen
-from qstore.transport import postgresql_dead_letters as transport
+from qstore.transport.postgresql import dead_letters as transport
 from tests.plans.postgres_plans import described, explained, nodes, prepare
 from tests.support import postgres
 from tests.support.backends import MOUNTED

@@ -97,7 +97,7 @@ def test_operation_is_one_statement_and_one_round_trip(
     stores: Stores, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The second call is counted, because asyncpg prepares the statement during the first."""
-    monkeypatch.setattr("qstore.transport.postgresql_tidy.random.random", lambda: 1.0)
+    monkeypatch.setattr("qstore.transport.postgresql.tidy.random.random", lambda: 1.0)
     monkeypatch.setattr("qstore.backends.postgresql.notifier.CHECK_INTERVAL", 3600)  # otherwise, a query each second
     statements: list[str] = []
     event.listen(stores[0], "before_cursor_execute", lambda *args: statements.append(args[2]))

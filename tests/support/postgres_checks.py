@@ -11,7 +11,7 @@ from sqlalchemy import URL, create_engine
 
 from qstore import TransportRepository
 from qstore.formats import FORMATS
-from qstore.transport.postgresql_tidy import tidy
+from qstore.transport.postgresql.tidy import tidy
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 

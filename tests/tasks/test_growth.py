@@ -77,7 +77,7 @@ def use_all_features(app):
 
 def test_after_all_retentions_only_the_last_worker_is_left(app, monkeypatch):
     # On PostgreSQL, only one in five empty claims deletes the rows of empty groups.
-    monkeypatch.setattr("qstore.transport.postgresql_tidy.random", SimpleNamespace(random=lambda: 0.1))
+    monkeypatch.setattr("qstore.transport.postgresql.tidy.random", SimpleNamespace(random=lambda: 0.1))
     use_all_features(app)
     assert keys_of(app)
 

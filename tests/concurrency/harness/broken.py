@@ -13,12 +13,12 @@ from qstore.backends.sqlite import file
 from qstore.backends.sqlite.database import SQLiteDatabase
 from qstore.localkv import postgresql as localkv_on_a_server
 from qstore.localkv import sqlite as localkv_statements
-from qstore.localqueue import postgresql_statements as localqueue_on_a_server
-from qstore.localqueue import sqlite_statements as localqueue_statements
-from qstore.transport import postgresql_claims as claims_on_a_server
-from qstore.transport import postgresql_statements as transport_on_a_server
-from qstore.transport import sqlite as transport_on_files
-from qstore.transport import sqlite_statements as transport_statements
+from qstore.localqueue.postgresql import statements as localqueue_on_a_server
+from qstore.localqueue.sqlite import statements as localqueue_statements
+from qstore.transport.postgresql import claims as claims_on_a_server
+from qstore.transport.postgresql import statements as transport_on_a_server
+from qstore.transport.sqlite import operations as transport_on_files
+from qstore.transport.sqlite import statements as transport_statements
 
 __all__ = ["NAIVE_CLAIM", "VARIANTS", "Variant"]
 

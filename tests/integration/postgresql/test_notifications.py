@@ -204,7 +204,7 @@ def test_a_long_transaction_does_not_silence_other_senders(engine, listener, mon
 def test_claims_and_acks_notify_only_of_the_next_message_of_a_group(engine, listener, monkeypatch, kind):
     for name in ("NOTIFY_INTERVAL", "TRANSACTION_NOTIFY_INTERVAL"):
         monkeypatch.setattr(notifier, name, 0)
-    monkeypatch.setattr("qstore.transport.postgresql_tidy.random.random", lambda: 0.0)
+    monkeypatch.setattr("qstore.transport.postgresql.tidy.random.random", lambda: 0.0)
 
     def test(queue, transport, commit):
         def notifications_of(operation):

@@ -2,7 +2,7 @@
 
 Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
 
-`formats/postgresql.py` describes the tables. Claims are in `postgresql_claims`.
+`formats/postgresql.py` describes the tables. Claims are in `claims.py`.
 
 `t.now` is the time of the server. `float8send` returns a `lock_expiry` as 8 bytes: as text, it could be rounded,
 depending on the session's `extra_float_digits`.
@@ -22,7 +22,7 @@ from qstore.queues import states
 from qstore.queues.cancelling import FIRST_IS_CHOSEN, HAS_CHOSEN_MESSAGE
 from qstore.queues.peeking import messages_in_ranges
 from qstore.queues.pins import has_pin
-from qstore.transport.postgresql_leases import HAS_LEASE, HAVE_LEASES, HAVE_SAME_LEASE
+from qstore.transport.postgresql.leases import HAS_LEASE, HAVE_LEASES, HAVE_SAME_LEASE
 
 LOCK_KEY = "hashtextextended(i.group_id, CAST(CAST('{messages}' AS regclass) AS bigint))"
 """The number of a group's advisory lock. Publishers hold it until they commit, so they wait for each other."""

@@ -4,7 +4,7 @@ Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `b
 """
 
 from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_NOW, Statement, is_chosen
-from qstore.transport.postgresql_leases import HAS_LEASE
+from qstore.transport.postgresql.leases import HAS_LEASE
 
 # `dead_letter`: like ACK, but it moves the message. Its attempts are forgotten. If another program has copied a dead
 # letter to the queue, its seq is in use, and the new dead letter gets another one.

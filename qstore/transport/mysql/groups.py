@@ -16,7 +16,7 @@ from qstore.backends.mysql.sql import in_parts, listed
 from qstore.backends.mysql.transaction import on_mysql
 from qstore.backends.sql import Statement
 from qstore.formats.group_schedule import REMEMBERED
-from qstore.transport import mysql_statements as statements
+from qstore.transport.mysql import statements
 
 TIDY_CHANCE = 0.02
 """The chance that a claimed or deleted message is followed by the deletion of empty groups."""

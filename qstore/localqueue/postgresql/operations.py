@@ -14,8 +14,8 @@ from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available, FirstDue
 from qstore.backends.postgresql.isolation import is_snapshot_isolated
 from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, AckInsert, Statement
-from qstore.localqueue import postgresql_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, not_held_error, stale_receipt_error
+from qstore.localqueue.postgresql import statements
 from qstore.localqueue.records import ReceivedMessage, queued_message
 from qstore.queues.ids import chosen
 from qstore.queues.locks import RowLocked

@@ -18,8 +18,8 @@ import random
 
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import SERVER_NOW, Statement
-from qstore.transport.postgresql_claims import IS_FREE
-from qstore.transport.postgresql_statements import LOCK_KEY
+from qstore.transport.postgresql.claims import IS_FREE
+from qstore.transport.postgresql.statements import LOCK_KEY
 
 MAX_GROUPS = 500
 """About how many groups one call of `tidy` handles."""

@@ -16,9 +16,9 @@ from qstore.backends.sql import READ_SCHEMA_VERSION, Statement
 from qstore.common.clock import milliseconds
 from qstore.errors import FormatError
 from qstore.formats import LOCALQUEUE
-from qstore.localqueue import sqlite_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, not_held_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage, queued_message
+from qstore.localqueue.sqlite import statements
 from qstore.queues.ids import listed
 from qstore.queues.peeking import Ranges, read_on_sqlite
 from qstore.queues.records import QueuedMessage

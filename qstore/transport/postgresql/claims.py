@@ -2,7 +2,7 @@
 
 Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
 
-The docstring of `postgresql_statements` explains the expressions that are written for the query planner.
+The docstring of `statements.py` explains the expressions that are written for the query planner.
 """
 
 from functools import cache

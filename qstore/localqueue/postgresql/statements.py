@@ -49,7 +49,7 @@ SEND_MANY = Statement(f"""
 #
 # CASE … <> 0 is written for the query planner. It assumes that this is true for nearly every row, so it reads the index
 # in order and stops at the limit, also with a plan from the time when the table was small. The docstring of
-# `transport/postgresql_statements.py` explains = ANY (ARRAY …).
+# `transport/postgresql/statements.py` explains = ANY (ARRAY …).
 def _receive(rows: str, outer_limit: str = "") -> str:
     return f"""
     WITH due AS MATERIALIZED (
@@ -117,7 +117,7 @@ RECEIVE_LAPSED = Statement(f"""
 # the advisory lock makes this statement wait. Otherwise, it would skip the locked messages and return none.
 #
 # `is_outdated`: a message has become ready since the snapshot. The statement stops at this message and changes nothing.
-# MAKE_AVAILABLE in `transport/postgresql_claims.py` explains why.
+# MAKE_AVAILABLE in `transport/postgresql/claims.py` explains why.
 RELEASE_EXPIRED = Statement(f"""
     WITH t AS MATERIALIZED (SELECT {SERVER_MILLISECONDS} AS now),
     l AS MATERIALIZED (

@@ -1,6 +1,6 @@
 """The transport on MySQL and MariaDB. An operation locks the rows of its groups and messages, and decides in Python.
 
-The statements are `text()` clauses in `mysql_statements.py`. Times are epoch seconds of the server's clock. A group
+The statements are `text()` clauses in `statements.py`. Times are epoch seconds of the server's clock. A group
 that has no messages keeps its row for a while, and so its position in the round robin of the groups.
 """
 
@@ -21,10 +21,9 @@ from qstore.queues import mysql as shared
 from qstore.queues.peeking import Ranges
 from qstore.queues.records import QueuedMessage
 from qstore.queues.states import PARKED
-from qstore.transport import mysql_groups as groups
-from qstore.transport import mysql_statements as statements
 from qstore.transport.interface import gone_error, overtaken_error, stale_error
-from qstore.transport.mysql_groups import Group
+from qstore.transport.mysql import groups, statements
+from qstore.transport.mysql.groups import Group
 from qstore.transport.records import EventT, Lease, queued_message
 
 SPARE = 32

@@ -6,7 +6,7 @@ Each operation is one statement. Claims and acks lock the row of a group, and pu
 claims and acks do not wait for publishers. Times are epoch seconds of the server's clock.
 
 A group that has no messages keeps its row for a while, and so its position in the round robin of the groups.
-`postgresql_tidy` deletes the row.
+`tidy.py` deletes the row.
 """
 
 from __future__ import annotations
@@ -37,12 +37,10 @@ from qstore.queues.locks import RowLocked
 from qstore.queues.peeking import Ranges, read_on_server
 from qstore.queues.records import QueuedMessage
 from qstore.queues.states import PARKED
-from qstore.transport import postgresql_claims as claims
-from qstore.transport import postgresql_dead_letters as dead_letters
-from qstore.transport import postgresql_statements as statements
 from qstore.transport.interface import gone_error
-from qstore.transport.postgresql_leases import HOLDERS, check_message_is_gone, find_leased
-from qstore.transport.postgresql_tidy import tidy, tidy_after_ack, tidy_after_claim, tidy_sometimes
+from qstore.transport.postgresql import claims, dead_letters, statements
+from qstore.transport.postgresql.leases import HOLDERS, check_message_is_gone, find_leased
+from qstore.transport.postgresql.tidy import tidy, tidy_after_ack, tidy_after_claim, tidy_sometimes
 from qstore.transport.records import EventT, Lease, queued_message
 
 MAX_REPEATS = 20

@@ -21,9 +21,9 @@ from qstore.queues.ids import listed
 from qstore.queues.peeking import Ranges, read_on_sqlite
 from qstore.queues.records import QueuedMessage
 from qstore.queues.states import PARKED
-from qstore.transport import sqlite_statements as statements
 from qstore.transport.interface import gone_error, overtaken_error, stale_error
 from qstore.transport.records import EventT, Lease, queued_message
+from qstore.transport.sqlite import statements
 
 FIRST_DUE = FirstDue(statements.FIRST_DUE, is_relative=False)
 

@@ -1,0 +1,1 @@
+"""The localqueue on PostgreSQL. The repository calls the functions in `operations.py`."""

@@ -1,0 +1,1 @@
+"""The transport on PostgreSQL. The repository calls the functions in `operations.py`."""

@@ -1,0 +1,1 @@
+"""The transport on SQLite. The repository calls the functions in `operations.py`."""
