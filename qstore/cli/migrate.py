@@ -17,7 +17,7 @@ from qstore.backends.urls import is_directory
 from qstore.cli.databases import Options, open_databases
 from qstore.cli.output import Json, Place, Prefix, Queue, Schema, naming_of, print_json
 from qstore.common.validation import check_choice
-from qstore.discovery import list_stores
+from qstore.discovery.search import list_stores
 from qstore.errors import InvalidInput
 from qstore.formats import ALL_FORMATS, formats_of, revisions_by_id
 from qstore.formats.naming import SERVER, Naming, default_naming

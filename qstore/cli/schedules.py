@@ -20,7 +20,7 @@ from qstore.cli.stored_schedules import HEADINGS, cells, change_schedule, print_
 from qstore.cli.work import find_worker
 from qstore.errors import InvalidInput, short_repr
 from qstore.explore.schedules import Operator
-from qstore.repository import engine_behind
+from qstore.repository.connections import engine_behind
 from qstore.tasks.schedules.in_code import Ticker
 from qstore.worker import AsyncWorker, Worker
 

@@ -19,7 +19,7 @@ from qstore.backends.database.errors import in_one_line
 from qstore.common.validation import Seconds, check_text, seconds
 from qstore.errors import InvalidInput, LockLost, LockTimeout, QstoreError
 from qstore.localkv.arguments import LONGEST_KEY, OWN_PREFIX
-from qstore.repository import joins_transaction, owns_connections, with_dedicated_pool
+from qstore.repository.connections import joins_transaction, owns_connections, with_dedicated_pool
 
 LOCK_PREFIX = f"{OWN_PREFIX}lock:"
 LONGEST_NAME = LONGEST_KEY - len(LOCK_PREFIX)

@@ -9,7 +9,8 @@ from typing import Any
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import EndableWait, Wait, seconds_until_due
 from qstore.backends.sql import Statement
-from qstore.repository import AsyncRepository, Repository, _sync_of
+from qstore.repository import AsyncRepository, Repository
+from qstore.repository.connections import _sync_of
 
 _statement = lru_cache(maxsize=32)(Statement)
 

@@ -12,7 +12,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 
 from qstore.backends.urls import Target
-from qstore.discovery import choose_queue, open_stores
+from qstore.discovery.location import choose_queue
+from qstore.discovery.search import open_stores
 from qstore.formats.naming import Naming
 from qstore.transfer.activity import has_signals
 from qstore.transfer.contents import Source, Track, filter_by_prefix, prefixes_of

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from qstore.backends.backend import runs_workers
 from qstore.backends.urls import Target, is_directory, of_file
-from qstore.discovery import display_target
+from qstore.discovery.search import display_target
 from qstore.errors import BackendUnsupported
 from qstore.stores import LOCALKV
 from qstore.transfer.contents import Content, Line, Source

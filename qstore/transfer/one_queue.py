@@ -9,7 +9,8 @@ from functools import cache
 
 from qstore.calls.schedules.in_code import KEY_PREFIX, State
 from qstore.calls.schedules.keys import RECORDS
-from qstore.discovery import StoreLocation, choose_queue
+from qstore.discovery import StoreLocation
+from qstore.discovery.location import choose_queue
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.runtime_schedules import task_names
 from qstore.explore.rows.schedules import localkv_of, schedules_of_queue

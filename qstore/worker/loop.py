@@ -17,7 +17,7 @@ from itertools import cycle
 from typing import Literal
 
 from qstore.backends.schema_maps import choose_schemas
-from qstore.repository import engine_behind
+from qstore.repository.connections import engine_behind
 from qstore.worker.background.failover import Failover
 from qstore.worker.background.heartbeat import Heartbeat
 from qstore.worker.background.periodic import Periodic, periodic_services

@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import FormatError, StaleReceipt, StoreBusy, mount
 from qstore.activity.records import Attempt
-from qstore.repository import followed_by, in_transaction_of, with_dedicated_pool
+from qstore.repository.connections import followed_by, in_transaction_of, with_dedicated_pool
 
 SETTINGS = [{}, {"isolation_level": None}, *([{"autocommit": False}] if sys.version_info >= (3, 12) else [])]
 

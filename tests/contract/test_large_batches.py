@@ -10,7 +10,7 @@ from sqlalchemy import event as events
 
 from qstore import StaleReceipt
 from qstore.backends.sql import BATCH_ROWS
-from qstore.repository import engine_behind
+from qstore.repository.connections import engine_behind
 from tests.contract.contents import unchanged
 from tests.support.backends import HostBackend
 from tests.support.events import event

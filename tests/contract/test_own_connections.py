@@ -19,7 +19,7 @@ from sqlalchemy.util import greenlet_spawn
 from qstore import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.backends.database.fork import socket_fd
 from qstore.backends.postgresql.listener import Listener
-from qstore.repository import end_silent_calls, engine_behind, with_dedicated_pool
+from qstore.repository.connections import end_silent_calls, engine_behind, with_dedicated_pool
 from tests.support import postgres
 from tests.support.awaiting import EventLoop
 from tests.support.backends import MOUNTED, HostBackend

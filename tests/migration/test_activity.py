@@ -22,8 +22,8 @@ from qstore import (
     open_engine,
 )
 from qstore.cli import app
-from qstore.discovery import find_stores
 from qstore.discovery.queue_names import mounts_of
+from qstore.discovery.search import find_stores
 from qstore.formats import ACTIVITY
 from qstore.models import ActivityPause
 from tests.migration.outputs import command

@@ -9,7 +9,7 @@ from typing import Any
 
 from sqlalchemy import MetaData, Table, select
 
-from qstore.discovery import open_stores
+from qstore.discovery.search import open_stores
 
 
 @contextmanager

@@ -13,7 +13,7 @@ import pytest
 from qstore import InvalidInput, LocalQueueRepository, migrate
 from qstore.activity import Attempt, EndedCall
 from qstore.backends.urls import of_store
-from qstore.discovery import open_stores
+from qstore.discovery.search import open_stores
 from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import new_server
 from tests.support.marks import on_postgresql

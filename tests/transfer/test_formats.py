@@ -13,7 +13,7 @@ import pytest
 from typer.testing import CliRunner
 
 from qstore import InvalidInput, LocalKvRepository, Naming, cli, open_view
-from qstore.discovery import open_stores
+from qstore.discovery.search import open_stores
 from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import new_server, run_on_file
 from tests.support.marks import on_postgresql

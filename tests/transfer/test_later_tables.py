@@ -12,7 +12,7 @@ from sqlalchemy import Boolean, Column, Double, Integer, LargeBinary, MetaData, 
 
 from qstore import InvalidInput, LocalQueueRepository
 from qstore.backends.urls import of_store
-from qstore.discovery import open_stores
+from qstore.discovery.search import open_stores
 from qstore.formats import LOCALQUEUE, REVISIONS, Revision
 from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import new_server

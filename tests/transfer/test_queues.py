@@ -15,7 +15,7 @@ import qstore
 from qstore import Event, InvalidInput, LocalKvRepository, LocalQueueRepository, Naming, TransportRepository, migrate
 from qstore.backends.engines import open_application
 from qstore.cli import app
-from qstore.discovery import open_stores
+from qstore.discovery.search import open_stores
 from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import new_server
 

@@ -21,7 +21,7 @@ from qstore.calls.starts import Slot, Starts
 from qstore.calls.stored import CallId, StoredCall
 from qstore.calls.stores import CallStores, SyncQueue
 from qstore.queues.internals import internals
-from qstore.repository import Join
+from qstore.repository.connections import Join
 from qstore.tasks.defining.task import Catalog, Task
 from qstore.tasks.steps.interruptions import Park
 from qstore.transport import TransportRepository

@@ -14,7 +14,7 @@ from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localkv.keys import sweep
-from qstore.repository import Join
+from qstore.repository.connections import Join
 from qstore.tasks.defining.task import Task
 from qstore.tasks.running.admission import Admission
 from qstore.tasks.running.job import CallJob, TaskPlan, WorkerQueue

@@ -25,7 +25,7 @@ from qstore.errors import InvalidInput, QstoreError
 from qstore.localqueue import ReceivedMessage
 from qstore.queues.internals import internals
 from qstore.queues.records import QueuedMessage
-from qstore.repository import awaiting
+from qstore.repository.connections import awaiting
 from qstore.tasks.defining.task import Catalog
 from qstore.tasks.running.call import DetachedAttempt, RunningCall
 from qstore.tasks.running.checks import check_ready, end_dropped

@@ -10,7 +10,7 @@ from functools import partial
 from sqlalchemy import Engine
 
 from qstore.backends.binds import same_database
-from qstore.repository import store_identity
+from qstore.repository.connections import store_identity
 from qstore.worker.dispatching.claiming import Claiming
 from qstore.worker.dispatching.draining import Drain
 from qstore.worker.dispatching.isolation import Isolation

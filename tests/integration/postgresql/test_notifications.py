@@ -33,7 +33,7 @@ from qstore.backends.postgresql import listener as listening
 from qstore.backends.postgresql import notifier
 from qstore.backends.postgresql.listener import Listener
 from qstore.backends.postgresql.notifier import CHANNEL, HOLD_LOCK
-from qstore.repository import awaiting
+from qstore.repository.connections import awaiting
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 

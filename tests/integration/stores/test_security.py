@@ -29,7 +29,7 @@ from qstore import (
     open_async_engine,
     open_engine,
 )
-from qstore.discovery import display_target
+from qstore.discovery.search import display_target
 from qstore.transfer import copy
 from tests.support.backends import Backend
 from tests.support.situations import STORES

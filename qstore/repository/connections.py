@@ -1,0 +1,187 @@
+"""Functions that tell what a repository runs on, or run it on another transaction or pool."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import copy
+from typing import Any, TypeVar, cast
+
+from sqlalchemy import ClauseElement, Connection, Engine
+from sqlalchemy.util import greenlet_spawn
+
+from qstore.backends.aio.database import GreenletDatabase, async_engine_database
+from qstore.backends.binding import CallerTransactionDatabase, engine_database
+from qstore.backends.database.database import Database
+from qstore.backends.database.engine_watcher import with_new_pool
+from qstore.backends.database.errors import opened_path
+from qstore.backends.database.together import AwaitingDatabase, FollowedDatabase, JoinedStoreDatabase, PrecededDatabase
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.sqlite.driver_thread import DriverThreadDatabase
+from qstore.backends.sqlite.probe import on_turso
+from qstore.repository.base import AsyncRepository, Repository
+
+AnyRepository = TypeVar("AnyRepository", bound="Repository[Any] | AsyncRepository")
+
+Join = Callable[[Any], Any]
+"""A function that takes a repository, and returns a sync repository of the same store in one given transaction."""
+
+
+def begin_writing(repository: Repository[Any]) -> None:
+    """On SQLite, take the write lock for the caller's transaction, before it reads what it will change."""
+    if repository._database.dialect == "sqlite":
+        repository._database.write(lambda _: None)
+
+
+def joins_transaction(repository: Repository[Any] | AsyncRepository) -> bool:
+    """Whether the operations of a repository are part of the caller's transaction."""
+    return _sync_of(repository)._database.is_callers
+
+
+def owns_connections(repository: Repository[Any] | AsyncRepository) -> bool:
+    """Whether a repository has a pool that the application does not use, as after `open`."""
+    if isinstance(repository, AsyncRepository):
+        return repository._close is not None
+    return repository._engine is not None
+
+
+def engine_behind(repository: Repository[Any] | AsyncRepository) -> Engine:
+    """Return the sync engine of a repository. In a caller's session, it is the engine that writes to the store."""
+    return _sync_of(repository)._database.engine
+
+
+def dialect_behind(repository: Repository[Any] | AsyncRepository) -> str:
+    """Return the name of the dialect of a repository's database. This needs no connection."""
+    return _sync_of(repository)._database.dialect
+
+
+def write_to_store(repository: Repository[Any] | AsyncRepository) -> ClauseElement:
+    """Return the statement for which `Session.get_bind` chooses the engine of a store."""
+    return _sync_of(repository)._context.write_to_store
+
+
+def with_dedicated_pool(repository: AnyRepository, *, shared_with: AnyRepository | None = None) -> AnyRepository:
+    """Return a copy of a repository that has its own pool, so that it never waits for the application's connections.
+
+    The copy connects at its first call. Closing it closes only its own connections. To share one pool between several
+    copies for the same engine, pass an earlier copy as `shared_with`. With aiosqlite, each operation is one round trip
+    to a thread of the driver.
+    """
+    sync = copy(_sync_of(repository))
+    engine = sync._database.engine
+    context = sync._database.context
+    sync._stays_open = opened_path(engine) is not None or on_turso(engine.url)
+    if not sync._stays_open:
+        engine = with_new_pool(engine) if shared_with is None else engine_behind(shared_with)
+    sync._operations = sync._modules[engine.name]
+    if not isinstance(repository, AsyncRepository):
+        sync._database = engine_database(engine, context)
+        sync._engine = None if sync._stays_open else engine
+        return cast(AnyRepository, sync)
+    database = async_engine_database(engine, context)
+    if engine.driver == "aiosqlite" and not sync._stays_open:
+        database = GreenletDatabase(DriverThreadDatabase(engine, database.context))
+    sync._database = database
+    pool = engine.pool
+
+    async def close() -> None:
+        await database.finish()
+        await greenlet_spawn(database.dispose)
+        await greenlet_spawn(pool.dispose)  # closing a repository that shares the pool can have replaced it
+
+    twin = copy(repository)
+    twin._sync = sync
+    twin._close = close
+    return cast(AnyRepository, twin)
+
+
+def on_connection(repository: Repository[Any] | AsyncRepository, connection: Connection) -> Any:
+    """Return the sync repository of a store on a connection to its database. An async driver needs a greenlet."""
+    sync = copy(_sync_of(repository))
+    sync._database = CallerTransactionDatabase(connection, sync._database.context)
+    sync._engine = None
+    return sync
+
+
+def followed_by(repository: AnyRepository, then: Callable[[Transaction], object]) -> AnyRepository:
+    """Return a copy of a repository on an engine that calls `then` with the transaction after each write.
+
+    `then` runs before the commit, and can write to other stores with `in_transaction_of`. On SQLite, it may run in
+    another thread.
+    """
+    return _on_database(repository, FollowedDatabase(_sync_of(repository)._database, then))
+
+
+def preceded_by(repository: AnyRepository, first: Callable[[Transaction], object]) -> AnyRepository:
+    """As `followed_by`, but the function runs before each write."""
+    return _on_database(repository, PrecededDatabase(_sync_of(repository)._database, first))
+
+
+def _on_database(repository: AnyRepository, database: Database) -> AnyRepository:
+    sync = copy(_sync_of(repository))
+    sync._database = database
+    if not isinstance(repository, AsyncRepository):
+        return cast(AnyRepository, sync)
+    twin = copy(repository)
+    twin._sync = sync
+    return cast(AnyRepository, twin)
+
+
+def awaiting(repository: Repository[Any] | AsyncRepository) -> Any:
+    """Return a repository that sync code can call.
+
+    A sync repository is returned unchanged. For an async repository, the result awaits each operation, so it must be
+    used inside `greenlet_spawn`.
+    """
+    if not isinstance(repository, AsyncRepository):
+        return repository
+    sync = copy(repository._sync)
+    sync._database = AwaitingDatabase(sync._database)
+    return sync
+
+
+def in_transaction_of(
+    repository: Repository[Any] | AsyncRepository, transaction: Transaction, *, is_optional: bool = False
+) -> Any:
+    """Return a sync copy of a repository whose operations run in the open transaction of another store.
+
+    Both stores must be in the same database. With `is_optional`, the rest of the transaction waits only briefly for
+    locks, because the caller can do without these operations.
+    """
+    sync = copy(_sync_of(repository))
+    sync._database = JoinedStoreDatabase(sync._database, transaction, is_optional=is_optional)
+    return sync
+
+
+def in_one_transaction(repository: Repository[Any] | AsyncRepository, work: Callable[[Join], Any]) -> Any:
+    """Call `work` in a new transaction of a repository on an engine. For an async repository, await the result.
+
+    `work` gets a `Join`, with which it can use any store of this database in the transaction. On SQLite, it may run in
+    another thread.
+    """
+
+    def run(tx: Transaction) -> Any:
+        with tx.atomic():
+            return work(lambda other: in_transaction_of(other, tx))
+
+    return _sync_of(repository)._database.write(run)
+
+
+def store_identity(repository: Repository[Any] | AsyncRepository) -> object:
+    """Return a value that is equal for the repositories of one store on one engine."""
+    database = _sync_of(repository)._database
+    return database.engine, database.context.names
+
+
+def end_silent_calls(repository: Repository[Any] | AsyncRepository, seconds: float) -> int:
+    """Break the connections on which a statement of a repository has had no answer from PostgreSQL for `seconds`.
+
+    Returns the number of these connections. Their calls fail with a connection error, and later calls use new
+    connections. This function does not block, and any thread can call it. It never breaks a caller's transaction. From
+    its second call on, it also ends unanswered pings of the engine's `pool_pre_ping`. The operation that waited for
+    such a ping then goes on.
+    """
+    return _sync_of(repository)._database.end_silent_calls(seconds)
+
+
+def _sync_of(repository: Repository[Any] | AsyncRepository) -> Repository[Any]:
+    return repository._sync if isinstance(repository, AsyncRepository) else repository
