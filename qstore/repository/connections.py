@@ -9,14 +9,19 @@ from typing import Any, TypeVar, cast
 from sqlalchemy import ClauseElement, Connection, Engine
 from sqlalchemy.util import greenlet_spawn
 
-from qstore.backends.aio.database import GreenletDatabase, async_engine_database
+from qstore.backends.aio.database import AsyncDriverDatabase, async_engine_database
 from qstore.backends.binding import CallerTransactionDatabase, engine_database
 from qstore.backends.database.database import Database
 from qstore.backends.database.engine_watcher import with_new_pool
 from qstore.backends.database.errors import opened_path
-from qstore.backends.database.together import AwaitingDatabase, FollowedDatabase, JoinedStoreDatabase, PrecededDatabase
+from qstore.backends.database.together import (
+    AfterWriteDatabase,
+    AwaitingDatabase,
+    BeforeWriteDatabase,
+    JoinedStoreDatabase,
+)
 from qstore.backends.database.transaction import Transaction
-from qstore.backends.sqlite.driver_thread import DriverThreadDatabase
+from qstore.backends.sqlite.driver_thread import AiosqliteThreadDatabase
 from qstore.backends.sqlite.probe import on_turso
 from qstore.repository.base import AsyncRepository, Repository
 
@@ -79,7 +84,7 @@ def with_dedicated_pool(repository: AnyRepository, *, shared_with: AnyRepository
         return cast(AnyRepository, sync)
     database = async_engine_database(engine, context)
     if engine.driver == "aiosqlite" and not sync._stays_open:
-        database = GreenletDatabase(DriverThreadDatabase(engine, database.context))
+        database = AsyncDriverDatabase(AiosqliteThreadDatabase(engine, database.context))
     sync._database = database
     pool = engine.pool
 
@@ -108,12 +113,12 @@ def followed_by(repository: AnyRepository, then: Callable[[Transaction], object]
     `then` runs before the commit, and can write to other stores with `in_transaction_of`. On SQLite, it may run in
     another thread.
     """
-    return _on_database(repository, FollowedDatabase(_sync_of(repository)._database, then))
+    return _on_database(repository, AfterWriteDatabase(_sync_of(repository)._database, then))
 
 
 def preceded_by(repository: AnyRepository, first: Callable[[Transaction], object]) -> AnyRepository:
     """As `followed_by`, but the function runs before each write."""
-    return _on_database(repository, PrecededDatabase(_sync_of(repository)._database, first))
+    return _on_database(repository, BeforeWriteDatabase(_sync_of(repository)._database, first))
 
 
 def _on_database(repository: AnyRepository, database: Database) -> AnyRepository:

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 from sqlalchemy.util import await_only
 
-from qstore.backends.mysql.database import MySQLDatabase
-from qstore.backends.postgresql.database import PostgreSQLDatabase
-from qstore.backends.sqlite.database import SQLiteDatabase
-from qstore.backends.sqlite.host_engine import HostEngineDatabase
+from qstore.backends.mysql.database import MySQLEngineDatabase
+from qstore.backends.postgresql.database import PostgreSQLEngineDatabase
+from qstore.backends.sqlite.database import OpenedSQLiteDatabase
+from qstore.backends.sqlite.host_engine import SQLiteEngineDatabase
 from tests.contract.waiting import Queue, waits
 from tests.support.backends import Backend, MySQLServerBackend, ServerBackend, backend_of, parameters
 from tests.support.systems import only_linux
@@ -69,7 +69,7 @@ class Gate:
 
             return run
 
-        for kind in (SQLiteDatabase, HostEngineDatabase, PostgreSQLDatabase, MySQLDatabase):
+        for kind in (OpenedSQLiteDatabase, SQLiteEngineDatabase, PostgreSQLEngineDatabase, MySQLEngineDatabase):
             monkeypatch.setattr(kind, method, stopping(getattr(kind, method)))
 
 

@@ -56,7 +56,7 @@ class _Try(Generic[R]):
         self.cleanup = tx.cleanup
 
 
-class MySQLDatabase(EngineDatabase):
+class MySQLEngineDatabase(EngineDatabase):
     """Runs the statements on connections of the engine's pool."""
 
     dialect = "mysql"

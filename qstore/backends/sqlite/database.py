@@ -26,7 +26,7 @@ Ts = TypeVarTuple("Ts")
 R = TypeVar("R")
 
 
-class SQLiteDatabase(EngineDatabase):
+class OpenedSQLiteDatabase(EngineDatabase):
     """A store on an engine that qstore opened on a file."""
 
     dialect = "sqlite"

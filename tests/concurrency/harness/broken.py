@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from qstore.backends.database import schema
-from qstore.backends.postgresql.database import PostgreSQLDatabase
+from qstore.backends.postgresql.database import PostgreSQLEngineDatabase
 from qstore.backends.sql import SERVER_NOW, Statement
 from qstore.backends.sqlite import file
-from qstore.backends.sqlite.database import SQLiteDatabase
+from qstore.backends.sqlite.database import OpenedSQLiteDatabase
 from qstore.localkv import postgresql as localkv_on_a_server
 from qstore.localkv import sqlite as localkv_statements
 from qstore.localqueue.postgresql import statements as localqueue_on_a_server
@@ -110,8 +110,8 @@ def _lazy_delete_without_its_guard(_: bool) -> None:
     _without(localkv_statements, "DELETE_EXPIRED", guard, "AND :now > 0")
     expired = "AND expires_at IS NOT NULL AND expires_at <= "
     _without(localkv_on_a_server, "DELETE_EXPIRED", expired, "AND 0 < ")
-    _pause_before(SQLiteDatabase, "_clean_up", 0.003)
-    _pause_before(PostgreSQLDatabase, "write", 0.003)
+    _pause_before(OpenedSQLiteDatabase, "_clean_up", 0.003)
+    _pause_before(PostgreSQLEngineDatabase, "write", 0.003)
 
 
 def _pause_before(kind: type, name: str, seconds: float) -> None:
