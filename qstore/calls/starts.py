@@ -40,7 +40,6 @@ def recent_sql(sql: Dialect) -> str:
 
 
 _SLOT = "key, token, queue, message_id"
-_SLOTS = "FROM {starts} WHERE has_place = TRUE"
 
 
 @cache
@@ -94,7 +93,7 @@ def _resuming_sql(sql: Dialect) -> str:
 @cache
 def _backlogs_sql(sql: Dialect, rules: str, has_left: str, is_lost: str) -> str:
     starts_of_key = f"FROM {{starts}} AS s WHERE s.key = w.key AND s.started_at > {sql.now} - r.period"
-    running = f"(SELECT count(*) {_SLOTS} AND key = w.key AND NOT {is_lost})"
+    running = f"(SELECT count(*) FROM {{starts}} WHERE has_place = TRUE AND key = w.key AND NOT {is_lost})"
     return f"""
     WITH rules (kind, prefix, at_once, rate, period) AS (VALUES {rules})
     SELECT w.line, w.queue, w.kind, w.woken, {sql.now} - w.woken_at, {running}, (SELECT count(*) {starts_of_key}),
@@ -208,7 +207,8 @@ class Starts(Table):
 
     def keys_with_lost_slots(self) -> list[str]:
         """Return the keys with a slot whose message no worker has leased."""
-        return [key for (key,) in self._read(f"SELECT DISTINCT key {_SLOTS} AND {self._is_lost()}")]
+        rows = self._read(f"SELECT DISTINCT key FROM {{starts}} WHERE has_place = TRUE AND {self._is_lost()}")
+        return [key for (key,) in rows]
 
     def free_lost(self, key: str) -> list[Slot]:
         """Free the slots of a key whose leases have ended. Returns the slots that are still occupied."""
@@ -240,7 +240,8 @@ class Starts(Table):
 
     def free_calls(self, queue: str, ids: Sequence[int]) -> None:
         """Free all slots that these calls occupy."""
-        rows = self._read(f"SELECT {_SLOT} {_SLOTS} AND {of_calls(self._sql)}", queue=queue, ids=ids)
+        query = f"SELECT {_SLOT} FROM {{starts}} WHERE has_place = TRUE AND {of_calls(self._sql)}"
+        rows = self._read(query, queue=queue, ids=ids)
         self.free([Slot(*row) for row in rows])
 
     def delete_old(self) -> None:
@@ -262,7 +263,10 @@ class Starts(Table):
 
     def _slots(self, key: str) -> dict[Slot, bool]:
         """Return the occupied slots of a key, each with whether it is lost."""
-        rows = self._read(f"SELECT {_SLOT}, {self._is_lost()} {_SLOTS} AND key = {self._sql.text(':key')}", key=key)
+        query = f"""
+        SELECT {_SLOT}, {self._is_lost()}
+          FROM {{starts}} WHERE has_place = TRUE AND key = {self._sql.text(":key")}"""
+        rows = self._read(query, key=key)
         return {Slot(*row[:-1]): bool(row[-1]) for row in rows}
 
     def _is_lost(self, *, if_unknown: bool = False) -> str:
@@ -302,7 +306,9 @@ def _insert(sql: Dialect, count: int) -> str:
 def _insert_if_free(sql: Dialect, rules: tuple[Rule, ...]) -> str:
     """Return an `_insert` that adds no row unless the call is a new start, and each of these limits has room."""
     conditions = [_has_room(sql, number, rule) for number, rule in enumerate(rules)]
-    return f"{_insert(sql, len(rules))} WHERE {does_not_resume(sql)} AND {' AND '.join(conditions)}"
+    return f"""{_insert(sql, len(rules))}
+     WHERE {does_not_resume(sql)}
+       AND {" AND ".join(conditions)}"""
 
 
 def _has_room(sql: Dialect, number: int, rule: Rule) -> str:
@@ -311,23 +317,34 @@ def _has_room(sql: Dialect, number: int, rule: Rule) -> str:
     `number` is the limit's position among the call's limits, with which the names of its parameters end.
     """
     key = sql.text(f":key{number}")
+    rooms = [str(MOST_AHEAD)]
+    if rule.at_once is not None:
+        rooms.append(_free_slots(sql, key, at_once=f":at_once{number}"))
+    if rule.rate is not None:
+        rooms.append(_free_starts(sql, key, rate=f":rate{number}", period=f":period{number}"))
+    any_resumes = any_waits(f"('{RESUMING}' || {key})")
+    return f"NOT {any_resumes} AND {_older_waiters(sql, key)} < {sql.least(*rooms)}"
+
+
+def _older_waiters(sql: Dialect, key: str) -> str:
     # The order makes PostgreSQL read a few entries of the index, and not the whole backlog of another key.
-    older = f"""(SELECT count(*) FROM (
+    return f"""(SELECT count(*) FROM (
         SELECT key, queue, message_id FROM {{parked}}
          WHERE reason = 'limit' AND (key, queue) >= ({key}, {sql.text(":queue")})
          ORDER BY key, queue, message_id LIMIT {MOST_AHEAD}) AS p
          WHERE key = {key} AND queue = {sql.text(":queue")} AND message_id < {sql.bigint(":id")})"""
-    rooms = [str(MOST_AHEAD)]
-    if rule.at_once is not None:
-        # If the call still has a slot from an earlier delivery, the room is 0, so that the full check frees that slot.
-        rooms.append(f"""(SELECT CASE count(CASE WHEN {of_call(sql)} THEN 1 END)
-                                   WHEN 0 THEN {sql.bigint(f":at_once{number}")} - count(*) ELSE 0 END
-                            {_SLOTS} AND key = {key})""")
-    if rule.rate is not None:
-        rooms.append(f"""(SELECT {sql.bigint(f":rate{number}")} - count(*) FROM {{starts}}
-                           WHERE key = {key} AND started_at > {sql.now} - {sql.double(f":period{number}")})""")
-    any_resumes = any_waits(f"('{RESUMING}' || {key})")
-    return f"NOT {any_resumes} AND {older} < {sql.least(*rooms)}"
+
+
+def _free_slots(sql: Dialect, key: str, at_once: str) -> str:
+    # If the call still has a slot from an earlier delivery, the room is 0, so that the full check frees that slot.
+    return f"""(SELECT CASE count(CASE WHEN {of_call(sql)} THEN 1 END)
+                       WHEN 0 THEN {sql.bigint(at_once)} - count(*) ELSE 0 END
+                  FROM {{starts}} WHERE has_place = TRUE AND key = {key})"""
+
+
+def _free_starts(sql: Dialect, key: str, rate: str, period: str) -> str:
+    return f"""(SELECT {sql.bigint(rate)} - count(*) FROM {{starts}}
+                 WHERE key = {key} AND started_at > {sql.now} - {sql.double(period)})"""
 
 
 def _slot_binds(slots: Mapping[Slot, Rule], *, resumes: bool) -> dict[str, Any]:
