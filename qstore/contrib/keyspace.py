@@ -35,7 +35,11 @@ class Keyspace:
     ) -> None:
         if (url is None) == (localkv is None):
             found = "neither" if url is None else "both"
-            raise InvalidInput("url", f"expected the option url (in Flask, CACHE_QSTORE_URL) or localkv, found {found}")
+            raise InvalidInput(
+                "url",
+                f"expected the option url or localkv, found {found}. Flask-Caching takes the URL as CACHE_QSTORE_URL,"
+                " Flask-Limiter in storage_options, and dogpile.cache in arguments",
+            )
         if localkv is not None and not isinstance(localkv, LocalKvRepository):
             raise InvalidType.of("localkv", localkv, "a sync LocalKvRepository")
         self._prefix = check_text("prefix", prefix, at_most=_LONGEST_PREFIX)
