@@ -17,7 +17,7 @@ from typing import Any
 
 from qstore.backends.database.errors import in_one_line
 from qstore.common.validation import Seconds, check_text, seconds
-from qstore.errors import InvalidInput, LockLost, LockTimeout, QstoreError
+from qstore.errors import InvalidInput, LockLost, LockTimeout, QstoreError, StoreBusy
 from qstore.localkv.arguments import LONGEST_KEY, OWN_PREFIX
 from qstore.repository.connections import joins_transaction, owns_connections, with_dedicated_pool
 
@@ -79,7 +79,10 @@ class Hold:
     def note_failed_release(self, error: Exception) -> None:
         """Log that the key stays until it expires."""
         text = "the lock %r cannot be released, and expires within %g s: %s"
-        log.warning(text, self._name, self._ttl, in_one_line(error))
+        reason = in_one_line(error)
+        if isinstance(error, StoreBusy):  # its own advice, to join the transaction, does not hold for a lock
+            reason = "an open transaction blocks its key. On SQLite, give locks a file of their own"
+        log.warning(text, self._name, self._ttl, reason)
 
     def raise_lost(self) -> None:
         """Tell the owner that the lock has ended early."""
