@@ -21,7 +21,7 @@ ENDS = ("_exit", "exit")
 
 
 SCENARIO = """
-import sys; from pathlib import Path; from tests.concurrency import forks
+import sys; from pathlib import Path; from tests.support import forks
 getattr(forks, sys.argv[1])(Path(sys.argv[2]), sys.argv[3])
 """
 UNPROTECTED = "import qstore.backends.database.fork as it; it._children.watch = lambda *_: None" + SCENARIO
