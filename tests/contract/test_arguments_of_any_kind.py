@@ -51,6 +51,10 @@ def _valid(filled: Filled) -> dict[str, Any]:
         "ids": [1],
         "seqs": [1],
         "reason": "a",
+        "ttl": 60,
+        "name": "a",
+        "value_type": int,
+        "payload_type": int,
     }
 
 
