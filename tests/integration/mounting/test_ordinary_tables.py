@@ -16,7 +16,7 @@ from qstore import Limit, Reject, Tasks, doctor, migrate, steps
 from qstore.formats import group_schedule, redeliveries
 from tests.support.databases import empty_database
 from tests.support.host_revisions import Revisions
-from tests.support.marks import POSTGRESQL
+from tests.support.marks import POSTGRESQL, on_postgresql
 
 pytestmark = pytest.mark.slow
 
@@ -187,7 +187,9 @@ def finish(shop, engine, calls):
     assert left == {"limited:held back", *(f"{queue}:{then}" for queue in QUEUES for then in ("sleep", "cancelled"))}
 
 
-@pytest.mark.parametrize("way", ["reflected", "to the other kind", pytest.param("metadata", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "way", ["reflected", on_postgresql("to the other kind"), pytest.param("metadata", marks=pytest.mark.slow)]
+)
 def test_calls_go_on_in_a_copy_of_the_rows(shop, empty_engine, new_database, way):
     calls = shop.fill(empty_engine)
     backup = read(empty_engine, shop.tables(empty_engine, "reflected" if way == "reflected" else "metadata"))
