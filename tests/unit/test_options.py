@@ -49,7 +49,7 @@ def test_the_options_select_by_markers_and_the_report_names_the_rest(tmp_path, c
     (suite / "__init__.py").touch()
     (suite / "test_all.py").write_text(SUITE)
     arguments = "-p", "tests.support.options", "--junitxml=report.xml", *options.split()
-    done = run("-m", "pytest", *arguments, cwd=tmp_path, environment={"PYTEST_ADDOPTS": ""}, warnings_as="default")
+    done = run("-m", "pytest", *arguments, cwd=tmp_path, warnings_as="default")
 
     passed = {name.removeprefix("suite.test_all::test_") for name in ci_reports.passed(tmp_path)}
     assert passed == set(expected.split()), done
