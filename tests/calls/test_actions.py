@@ -11,7 +11,11 @@ from qstore.calls.filter import CallFilter
 from tests.calls.scene import Scene
 from tests.support.application import no_statements, only_sqlite
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.exhaustive_if(each_database="postgresql"),
+    pytest.mark.exhaustive_if(each_app="async postgresql"),
+    pytest.mark.slow,
+]
 
 
 def test_cancel_all_counts_the_calls_that_it_has_cancelled(scene, monkeypatch):

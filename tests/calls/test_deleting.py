@@ -51,6 +51,10 @@ def declining(app, way, queue="reports"):
     return charge
 
 
+@pytest.mark.exhaustive_if(
+    app="postgresql",
+    way=["confirm?action=delete&id={id}", "confirm?action=delete-dead&id={id}", "confirm?action=delete-dead"],
+)
 @pytest.mark.parametrize(
     ("way", "queue"), [(way, "reports") for way in WAYS] + [(way, "orders") for way in WAYS if "purge" not in way]
 )
@@ -91,6 +95,10 @@ def test_a_workflow_that_waits_later_learns_of_the_deletion(app, way, as_ref):
     assert f"{sent[0].ref} was cancelled" in reason
 
 
+@pytest.mark.exhaustive_if(
+    app="postgresql",
+    way=["confirm?action=delete&id={id}", "confirm?action=delete-dead&id={id}", "confirm?action=delete-dead"],
+)
 @pytest.mark.parametrize("way", WAYS)
 def test_a_deletion_names_the_pending_undos_and_leaves_no_record_that_no_call_needs(app, way):
     trips = Trips(app)

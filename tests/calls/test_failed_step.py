@@ -10,7 +10,7 @@ from qstore.explore.call_report import report_on
 from tests.calls.displays import app, displays, run, trips
 from tests.support.workflows import failing, workflow
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.exhaustive_if(empty_engine="postgresql"), pytest.mark.slow]
 
 
 __all__ = ["app", "trips"]

@@ -11,7 +11,7 @@ from qstore import cli, steps
 from tests.calls.displays import app, displays, run, trips
 from tests.support.dashboard_pages import browsing
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.exhaustive_if(empty_engine="postgresql"), pytest.mark.slow]
 
 
 __all__ = ["app", "trips"]

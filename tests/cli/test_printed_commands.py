@@ -16,7 +16,10 @@ from tests.support import postgres
 from tests.support.backends import BACKENDS, Backend, backend_of, parameters
 from tests.support.cli_runner import run, run_last_line
 
-pytestmark = pytest.mark.slow  # each test creates stores and runs several commands
+pytestmark = [
+    pytest.mark.exhaustive_if(stores="host"),
+    pytest.mark.slow,
+]  # each test creates stores and runs several commands
 
 
 @pytest.fixture(params=parameters(("opened", "host", "postgres")))

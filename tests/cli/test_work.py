@@ -131,6 +131,7 @@ def press_ctrl_c(process):
     process.send_signal(signal.SIGINT)
 
 
+@pytest.mark.exhaustive_if(place="emptied postgresql")
 @pytest.mark.parametrize("stop", [ask_to_stop, pytest.param(press_ctrl_c, marks=only_unix("Ctrl-C for one process"))])
 def test_worker_runs_until_a_signal_and_exits_with_code_0(directory: Path, place: str, stop) -> None:
     command = [sys.executable, "-m", "qstore", "work", "jobs:worker", "--concurrency", "2"]
@@ -150,6 +151,7 @@ def test_worker_runs_until_a_signal_and_exits_with_code_0(directory: Path, place
     assert "stopped worker" in log
 
 
+@pytest.mark.exhaustive_if(empty_engine="postgresql")
 @pytest.mark.parametrize(("options", "name"), [([], "shop"), (["--processes=1"], "shop-1")])
 def test_queues_can_be_chosen_and_each_gets_the_concurrency(
     tmp_path: Path, empty_engine: Engine, options: list[str], name: str

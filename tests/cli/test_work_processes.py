@@ -181,6 +181,7 @@ def command(tmp_path: Path, place: str) -> Iterator[Command]:
         command.end()
 
 
+@pytest.mark.exhaustive_if(place="sqlite")
 def test_killed_child_is_replaced_and_sigterm_stops_all(command: Command) -> None:
     command.occupy("worker", 4)
     for number in range(1, 5):
@@ -222,6 +223,7 @@ def test_second_signal_ends_all_at_once(command: Command) -> None:
     assert command.queue.purge() == 2
 
 
+@pytest.mark.exhaustive_if(place="emptied postgresql")
 def test_children_of_a_killed_parent_finish_their_messages_and_end(command: Command) -> None:
     command.occupy("worker", 4)
     command.process.kill()
@@ -240,6 +242,7 @@ def test_child_that_is_still_loading_ends_with_its_parent(command: Command) -> N
     assert command.end() != 0
 
 
+@pytest.mark.exhaustive_if(place="emptied postgresql")
 @pytest.mark.parametrize(("processes", "concurrency"), [exhaustive(pytest.param(4, 1)), (1, 2)])
 def test_process_whose_handler_never_returns_is_replaced(command: Command, processes: int, concurrency: int) -> None:
     for payload in ["hang", "one", "two"]:
@@ -252,6 +255,7 @@ def test_process_whose_handler_never_returns_is_replaced(command: Command, proce
     command.assert_is_done(3)
 
 
+@pytest.mark.exhaustive_if(name="without_lifespan")
 @without_server
 @pytest.mark.parametrize(
     ("name", "code", "reason"),
@@ -270,6 +274,7 @@ def test_application_that_cannot_be_loaded_ends_the_command(
     assert command.log.count(reason) == 1
 
 
+@pytest.mark.exhaustive_if(name="async_limited")
 @pytest.mark.parametrize("name", ["limited", "async_limited"])
 @mainly_on_sqlite
 def test_timeout_starts_the_replacement_at_once_and_ends_threads_and_programs(command: Command, name: str) -> None:
@@ -326,6 +331,7 @@ def test_replacement_that_cannot_be_loaded_is_tried_three_times(command: Command
     assert command.log.count("RuntimeError: half deployed") == 3
 
 
+@pytest.mark.exhaustive_if(name="async_worker")
 @pytest.mark.parametrize("name", ["worker", "async_worker"])
 @mainly_on_sqlite
 def test_max_messages_replaces_the_process_without_an_attempt_or_a_warning(command: Command, name: str) -> None:
@@ -348,6 +354,7 @@ def test_max_messages_counts_the_batches_of_all_threads(command: Command) -> Non
     assert done.count(done[0]) <= 400 + 16
 
 
+@pytest.mark.exhaustive_if(name="hasty")
 @pytest.mark.parametrize("name", ["hasty", "async_hasty"])
 @mainly_on_sqlite
 def test_max_messages_lets_handlers_finish_beyond_grace(command: Command, name: str) -> None:
@@ -366,6 +373,7 @@ def test_max_messages_lets_handlers_finish_beyond_grace(command: Command, name: 
     assert "WARNING" not in command.log
 
 
+@pytest.mark.exhaustive_if(name="async_worker")
 @pytest.mark.parametrize("name", ["worker", "async_worker"])
 @mainly_on_sqlite
 def test_reload_runs_the_new_code_and_waits_after_a_syntax_error(command: Command, name: str) -> None:

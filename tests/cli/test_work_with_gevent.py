@@ -91,6 +91,7 @@ def work(folder, application, *options):
     assert not any(word in said for word in ("Traceback", "WARNING", "ERROR")), said
 
 
+@pytest.mark.exhaustive_if(empty_engine="postgresql")
 @pytest.mark.parametrize("options", [(), ("--processes=1",)], ids=["alone", "child"])
 def test_a_worker_of_tasks_runs_and_stops(empty_engine, tmp_path, options):
     url = empty_engine.url.render_as_string(hide_password=False)

@@ -35,6 +35,7 @@ CANCELS = {"opened": 400, "host": 250, "connection": 175, "session": 175}
 """The numbers of calls to cancel, 1,000 in total."""
 
 
+@pytest.mark.exhaustive_if(kind="opened")
 @pytest.mark.parametrize("kind", exhaustive_except(["opened", "session"], KINDS))
 def test_stores_match_the_model_after_a_thousand_random_cancellations(kind: str, tmp_path: Path) -> None:
     for seed in chosen(1):
@@ -179,6 +180,7 @@ OPERATIONS = (
 )
 
 
+@pytest.mark.exhaustive_if(kind=["host", "connection"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_call_cancelled_at_any_statement_is_rolled_back_or_completed(kind: str, tmp_path: Path) -> None:
     asyncio.run(_each_statement(kind, tmp_path))

@@ -40,6 +40,7 @@ async def _committed(stores: Stores) -> None:
         await stores.end(True)
 
 
+@pytest.mark.exhaustive_if(kind="host")
 @pytest.mark.parametrize("kind", KINDS)
 def test_two_hundred_concurrent_operations_on_one_transport(kind: str, tmp_path: Path) -> None:
     """Each task publishes two messages, and claims and acks one. A group must have only one message in flight."""
@@ -75,6 +76,7 @@ def test_two_hundred_concurrent_operations_on_one_transport(kind: str, tmp_path:
     asyncio.run(main())
 
 
+@pytest.mark.exhaustive_if(kind="host")
 @pytest.mark.parametrize("kind", KINDS)
 def test_two_hundred_concurrent_operations_on_one_key_value_store_are_atomic(kind: str, tmp_path: Path) -> None:
     async def main() -> None:
@@ -99,6 +101,7 @@ def test_two_hundred_concurrent_operations_on_one_key_value_store_are_atomic(kin
     asyncio.run(main())
 
 
+@pytest.mark.exhaustive_if(kind="host")
 @pytest.mark.parametrize("kind", KINDS)
 def test_two_hundred_concurrent_operations_on_one_queue_deliver_each_message_once(kind: str, tmp_path: Path) -> None:
     async def main() -> None:

@@ -77,6 +77,7 @@ def triggers() -> list[tuple[str, str]]:
     ]
 
 
+@pytest.mark.exhaustive_if(trigger="schedule_message_renumber")
 @pytest.mark.parametrize(("store", "trigger"), triggers())
 def test_histories_detect_a_missing_trigger(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, store: str, trigger: str

@@ -41,7 +41,7 @@ NO_EVENT_LOOP = r"(?s)Exception ignored in: <function BaseEventLoop.__del__.*?no
         exhaustive(pytest.param("async", 8, 3000)),
         exhaustive(on_postgresql(pytest.param("psycopg", 8, 3000))),
         on_postgresql(pytest.param("asyncpg", 8, 3000)),
-        ("turso", 3, 1500),
+        exhaustive(pytest.param("turso", 3, 1500)),
     ],
 )
 def test_stores_lose_and_repeat_nothing_during_random_faults(backend: str, seconds: int, steps: int) -> None:
@@ -60,6 +60,7 @@ def test_stores_lose_and_repeat_nothing_during_random_faults(backend: str, secon
             counted[what] += int(number.replace(",", ""))
 
 
+@pytest.mark.exhaustive_if(variant="a publish in two transactions")
 @pytest.mark.parametrize(
     "variant",
     exhaustive_except(

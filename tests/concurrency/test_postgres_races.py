@@ -164,6 +164,7 @@ def test_publishers_to_one_group_take_turns_so_the_order_of_seqs_is_the_order_of
     assert committed.events() == (["1", "2"] if end == "commit" else ["2"])
 
 
+@pytest.mark.exhaustive_if(server=["repeatable read", "serializable"])
 def test_a_publish_that_waits_too_long_for_another_one_raises_store_busy(committed: Server) -> None:
     with Session(committed.engine) as session, Session(committed.engine) as other:
         committed.bound(session).publish("g", "1")

@@ -79,6 +79,7 @@ def test_terminated_sessions_and_rolled_back_transactions_lose_and_repeat_nothin
     assert states == []
 
 
+@pytest.mark.exhaustive_if(isolation="repeatable read")
 @pytest.mark.parametrize("isolation", ISOLATIONS)
 def test_default_isolation_level_of_the_database_does_not_matter(url: URL, isolation: str) -> None:
     with postgres.connect(url) as connection:

@@ -95,6 +95,7 @@ def filled_backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[B
         yield backend
 
 
+@pytest.mark.exhaustive_if(filled_backend="async")
 @pytest.mark.slow  # calls each method with every kind of value
 @pytest.mark.filterwarnings("ignore:.*if_value=None:DeprecationWarning")
 @pytest.mark.parametrize("store", STORES)

@@ -11,7 +11,10 @@ from tests.contract.contents import unchanged
 from tests.contract.formats import each_format
 from tests.support.backends import Backend, ManualClock
 
-pytestmark = each_format
+pytestmark = [
+    pytest.mark.exhaustive_if(kv_format="localkv.v2", backend=["async session", "asyncpg session", "mysql session"]),
+    each_format,
+]
 
 LATEST = 2**63 - 1
 

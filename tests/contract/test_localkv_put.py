@@ -15,7 +15,11 @@ from tests.contract.contents import unchanged
 from tests.contract.formats import each_format
 from tests.support.backends import Backend, ManualClock, every_backend
 
-pytestmark = each_format
+pytestmark = [
+    pytest.mark.exhaustive_if(kv_format="localkv.v2", checking_backend="async session"),
+    pytest.mark.exhaustive_if(kv_format="localkv.v2", backend=["async session", "asyncpg session", "mysql session"]),
+    each_format,
+]
 
 
 def test_put_stores_the_value_without_expiry_and_returns_true(backend: Backend) -> None:

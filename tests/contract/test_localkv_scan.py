@@ -10,7 +10,11 @@ from tests.contract.formats import each_format, only_v1
 from tests.contract.locks import lock_is_free
 from tests.support.backends import Backend, ManualClock, MySQLServerBackend
 
-pytestmark = each_format
+pytestmark = [
+    pytest.mark.exhaustive_if(kv_format="localkv.v2", checking_backend="async session"),
+    pytest.mark.exhaustive_if(kv_format="localkv.v2", backend=["async session", "asyncpg session", "mysql session"]),
+    each_format,
+]
 
 HIGHEST = "\U0010ffff"
 
@@ -103,6 +107,7 @@ def test_a_scan_of_an_empty_store_returns_an_empty_page(backend: Backend) -> Non
     assert _scan(backend, "") == []
 
 
+@pytest.mark.exhaustive_if(backend=["async session", "asyncpg session", "mysql session"])
 def test_a_scan_without_limit_returns_all_keys(backend: Backend) -> None:
     _put(backend, *(f"k{n:04}" for n in range(2500)))
     assert len(_scan(backend, "k")) == 2500

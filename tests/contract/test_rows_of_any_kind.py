@@ -41,6 +41,7 @@ def _delete_rows(backend: Backend, store: str, *tables: str) -> None:
         backend.sql(store, f"DELETE FROM {{{table}}}")
 
 
+@pytest.mark.exhaustive_if(file_backend="async session")
 @pytest.mark.parametrize(
     "column",
     [
@@ -94,6 +95,7 @@ def test_the_error_of_a_stale_lease_names_a_worker_that_is_not_utf8(any_bytes_ba
         transport.ack(lease)
 
 
+@pytest.mark.exhaustive_if(file_backend="async session")
 @pytest.mark.parametrize("column", ["payload_type", "payload_data", "enqueued_at", "visible_at", "receipt_handle"])
 def test_an_invalid_message_does_not_block_the_queue(file_backend: Backend, column: str) -> None:
     queue: Any = file_backend.localqueue()

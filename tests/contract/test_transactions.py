@@ -28,6 +28,8 @@ each_timed_write = pytest.mark.parametrize("write", [write for write in WRITES i
 each_read = pytest.mark.parametrize("read", READS)
 
 
+@pytest.mark.exhaustive_if(backend=["connection", "async host", "async turso", "asyncpg opened on a server"])
+@pytest.mark.exhaustive_if(kv_format="localkv.v2")
 @each_write
 @each_format
 @every_backend
@@ -122,6 +124,7 @@ def test_the_time_is_read_with_the_write_lock_held(file_backend: Backend, clock:
     assert set(free) == {False}
 
 
+@pytest.mark.exhaustive_if(impatient_backend=["host", "async session"])
 @each_write
 @each_format
 def test_a_locked_store_raises_store_busy_and_the_call_can_be_repeated(
@@ -178,6 +181,7 @@ def test_a_read_of_live_keys_never_takes_the_write_lock(file_backend: Backend, c
     assert set(free) <= {True}
 
 
+@pytest.mark.exhaustive_if(kv_format="localkv.v2", backend=["async session", "asyncpg session", "mysql session"])
 @pytest.mark.parametrize("write", ["publish", "claim", "put", "conditional put", "send", "receive"])
 @each_format
 def test_a_write_waits_for_the_write_lock(backend: Backend, clock: ManualClock, write: str) -> None:

@@ -117,6 +117,7 @@ def test_a_drained_group_is_new_again_ten_minutes_after_its_last_claim(
     assert (turn(file_backend, "a"), turn(file_backend, "b")) == (claimed_at, 0)
 
 
+@pytest.mark.exhaustive_if(file_backend="async session")
 @pytest.mark.slow  # handles thousands of messages
 def test_thousands_of_groups_with_one_message_each_leave_nothing_behind(
     file_backend: Backend, clock: ManualClock

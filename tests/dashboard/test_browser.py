@@ -9,6 +9,8 @@ from urllib.parse import urlencode, urljoin
 
 import pytest
 
+from tests.support.marks import exhaustive
+
 pytest.importorskip("playwright", reason="the extra test-all contains it")
 
 from playwright.sync_api import Browser, Dialog, Locator, Page, expect, sync_playwright
@@ -166,7 +168,7 @@ def each_page(page: Page, engine: Engine, text: str) -> Iterator[bool]:
         yield address not in ("workers", "schedules", "tasks") and query != {"name": "mails"}
 
 
-@pytest.mark.parametrize("server", [served.by_the_command, served.in_fastapi, served.in_flask])
+@pytest.mark.parametrize("server", [exhaustive(served.by_the_command), served.in_fastapi, exhaustive(served.in_flask)])
 def test_an_operator_finds_a_failure_redrives_all_that_match_and_pauses_a_queue(page: Page, shop: Engine) -> None:
     link(page, "Failures").click()
     expect(link(page, "#2")).to_be_visible()

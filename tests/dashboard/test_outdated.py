@@ -11,7 +11,7 @@ from qstore import Event, LocalQueueRepository, migrate, mount
 from qstore.explore.browse.dead_letters import DeadLetters
 from tests.support.dashboard_calls import SAME_ORIGIN, add, call, contents, text_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.exhaustive_if(empty_engine="postgresql"), pytest.mark.slow]
 
 
 @pytest.fixture(params=["localqueue", "transport"])

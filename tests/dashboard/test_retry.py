@@ -11,7 +11,11 @@ from sqlalchemy.orm import sessionmaker
 import qstore
 from tests.support.dashboard_pages import browsing
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
+pytestmark = [
+    pytest.mark.exhaustive_if(empty_engine="postgresql"),
+    pytest.mark.slow,
+    pytest.mark.usefixtures("without_doctor"),
+]
 
 both_queues = pytest.mark.parametrize("name", ["default", "orders"])
 

@@ -17,7 +17,11 @@ from qstore.explore import doctor
 from tests.support.conditions import wait_until
 from tests.support.dashboard_pages import browsing
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
+pytestmark = [
+    pytest.mark.exhaustive_if(empty_engine="postgresql"),
+    pytest.mark.slow,
+    pytest.mark.usefixtures("without_doctor"),
+]
 
 metadata = MetaData()
 tasks = qstore.Tasks(metadata, queues=["default"], ordered_queues=["orders"])

@@ -146,6 +146,7 @@ def check_commands(place: str) -> None:
     assert run("repair", place, "--queue", "new") == "new: nothing to repair\n"
 
 
+@pytest.mark.exhaustive_if(place="app.sqlite")
 def test_commands_cover_all_queues(place: str) -> None:
     check_commands(place)
 

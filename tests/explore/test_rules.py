@@ -145,6 +145,7 @@ def test_a_killed_worker_is_a_problem_until_another_one_replaces_it(tmp_path):
     assert found(tmp_path)["killed worker"].is_hint
 
 
+@pytest.mark.exhaustive_if(empty_engine="postgresql")
 @pytest.mark.parametrize("queue", ["plain", "ordered"])
 def test_failures_that_a_retry_has_healed_are_a_hint(empty_engine, queue):
     class Base(DeclarativeBase):

@@ -63,6 +63,7 @@ def test_replaced_and_deleted_calls_agree_with_the_model(play, features):
     play("sqlite", range(4), SHORT, features=(*features, "failures", "slow tasks"))
 
 
+@pytest.mark.exhaustive_if(kind="postgresql")
 @pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL])
 def test_schedules_made_at_run_time_agree_with_the_model(play, kind):
     others = "schedule", "queues", "limit", "expires", "steps", "failures", "cancel", "slow tasks", "old worker"
@@ -79,12 +80,15 @@ def test_waits_in_workflows_agree_with_the_model(play, runner, seeds):
     play("sqlite", seeds, SHORT, in_test=runner == "tasks.drain", features=features)
 
 
+@pytest.mark.exhaustive_if(runner="tasks.drain")
 @pytest.mark.parametrize("runner", ["workers", "tasks.drain"])
 def test_step_retries_and_undos_agree_with_the_model(play, runner):
     features = ("undos", "workflows", "steps", "cancel", "limit", "slow tasks", "expires")
     play("sqlite", range(2 * HISTORIES), SHORT, in_test=runner == "tasks.drain", features=features)
 
 
+@pytest.mark.exhaustive_if(kind="sqlite", runner="workers")
+@pytest.mark.exhaustive_if(kind="async postgresql", runner="tasks.drain")
 @pytest.mark.timeout(300 + 20 * HISTORIES)
 @pytest.mark.parametrize("runner", ["workers", "tasks.drain"])
 @pytest.mark.parametrize(

@@ -115,6 +115,7 @@ def many_rows() -> list[Row]:
     return mixed_rows(100_000)
 
 
+@pytest.mark.exhaustive_if(where=["turso", "sqlite revisions", "postgresql revisions"])
 def test_100_000_keys_go_to_v2_and_back_unchanged(where: tuple[str, Path | None], many_rows: list[Row]) -> None:
     url, directory = where
     place = Place(url, Revisions(directory, MetaData()) if directory else None)
@@ -172,6 +173,7 @@ def kill_at_each_statement(_: Ready, url: str, directory: Path | None) -> list[i
     return kills
 
 
+@pytest.mark.exhaustive_if(where=["turso", "sqlite revisions", "postgresql revisions"])
 def test_a_kill_at_any_statement_leaves_a_whole_format_that_can_be_migrated_again(
     where: tuple[str, Path | None],
 ) -> None:

@@ -79,6 +79,7 @@ async def _all_async(bind: Any, commit: Callable[[], Awaitable[None]]) -> None:
     await commit()
 
 
+@pytest.mark.exhaustive_if(bound_to=["connection", "session"])
 @pytest.mark.parametrize("driver", DRIVERS)
 @pytest.mark.parametrize("bound_to", ["engine", "connection", "session"])
 def test_migrations_can_be_awaited_with_both_drivers(

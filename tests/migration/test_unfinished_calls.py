@@ -69,6 +69,7 @@ def shop(empty_engine, tmp_path):
     return Shop(empty_engine, tmp_path)
 
 
+@pytest.mark.exhaustive_if(empty_engine="postgresql", way=["drop_qstore", "migrate"])
 @pytest.mark.parametrize("way", [*OPERATIONS, "migrate"])
 def test_a_downgrade_names_the_unfinished_calls_and_goes_on_with_drop_data(shop, way):
     for then in ("sleep", "wait", "fail", "die", "succeed"):

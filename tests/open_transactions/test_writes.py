@@ -19,9 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 CALLS_IN_EACH_STATE = 2
 IN_CI = {
     ("cancel", "sync", "rollback"),
-    ("retry", "async", "commit"),
     ("signal", "sync", "commit"),
-    ("replace", "async", "rollback"),
     ("ack", "sync", "rollback"),
     ("localkv", "async", "commit"),
 }

@@ -223,6 +223,7 @@ def test_plan_of_frequent_statement_is_too_cheap_for_jit(filled: psycopg.Connect
     assert explained_hot(filled, name)["Total Cost"] < JIT_ABOVE
 
 
+@pytest.mark.exhaustive_if(filled="with empty tables")
 @pytest.mark.parametrize(
     ("name", "right", "wrong"),
     [

@@ -36,6 +36,8 @@ def differences(before: Traces, now: Traces) -> Iterator[str]:
         yield from unified_diff(lines, now[name], f"release: {name}", f"checkout: {name}", lineterm="")
 
 
+@pytest.mark.exhaustive_if(dialect="sqlite", mode="sync")
+@pytest.mark.exhaustive_if(dialect="postgresql", mode="async")
 @pytest.mark.parametrize("set_up", ["hooks", exhaustive("plain")])
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("dialect", ["sqlite", POSTGRESQL])

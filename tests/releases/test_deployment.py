@@ -18,6 +18,7 @@ from tests.support.situations import disposed
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.exhaustive_if(empty_engine="sqlite")
 def test_an_application_is_upgraded_and_its_release_works_after_the_downgrade(
     release: str, release_site: Path, empty_engine: Engine, tmp_path: Path
 ) -> None:

@@ -100,6 +100,7 @@ class Deployment:
             process.wait()
 
 
+@pytest.mark.exhaustive_if(empty_engine="postgresql")
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no signal that freezes a process")
 @pytest.mark.parametrize("release", RELEASES[-1:], indirect=True)
 def test_calls_with_a_lease_never_exceed_a_limit_and_take_effect_once(

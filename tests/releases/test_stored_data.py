@@ -25,6 +25,7 @@ def server(tmp_path: Path) -> Iterator[str]:
             connection.execute(f"DROP DATABASE IF EXISTS {directory.name} WITH (FORCE)".encode())
 
 
+@pytest.mark.exhaustive_if(part="sqlite pauses")
 @pytest.mark.parametrize(
     "part", exhaustive_except(["files", "postgresql calls", "sqlite pauses"], dict.fromkeys(way.part for way in WAYS))
 )

@@ -93,6 +93,7 @@ def take_tour(setup, database, folder, caplog):
         assert leftovers(app) == until_they_expire
 
 
+@pytest.mark.exhaustive_if(setup=sessions.Scoped, database="postgresql")
 @pytest.mark.parametrize(("setup", "database"), CASES)
 def test_each_feature_works(setup, database, tmp_path, caplog):
     if setup.is_async:

@@ -68,6 +68,20 @@ def _is_selected(item: pytest.Item) -> bool:
         return False
     if item.config.option.all:
         return True
-    if "exhaustive" in markers:
+    if "exhaustive" in markers or _has_exhaustive_parameters(item):
         return False
     return item.config.option.slow or "slow" not in markers
+
+
+def _has_exhaustive_parameters(item: pytest.Item) -> bool:
+    """Whether a case has all parameters that a marker `exhaustive_if` names. A list stands for any of its values."""
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+
+    def has(name: str, wanted: object) -> bool:
+        values = wanted if isinstance(wanted, list) else [wanted]
+        return name in parameters and parameters[name] in values
+
+    for marker in item.iter_markers("exhaustive_if"):
+        if all(has(name, wanted) for name, wanted in marker.kwargs.items()):
+            return True
+    return False

@@ -17,6 +17,7 @@ from tests.setups.application import done, entered
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.exhaustive_if(empty_engine="postgresql")
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize("runner", ["worker", "drain"])
 @pytest.mark.parametrize("kind", ["atomic", "after a commit", "in a savepoint", "not atomic", "step"])

@@ -124,6 +124,7 @@ def test_a_call_in_an_ordered_queue_gives_way_to_a_delayed_one(each_database: Ap
     assert_runs_in(app, 10, "new")
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql", is_waiting=False)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_waiting", "first", "second", "due_in"),

@@ -9,7 +9,11 @@ from sqlalchemy.orm import Session
 import qstore
 from tests.support.application import BOTH_KINDS, Application, Note
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.exhaustive_if(app="postgresql"),
+    pytest.mark.exhaustive_if(each_app="async postgresql"),
+    pytest.mark.slow,
+]
 
 
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)

@@ -40,6 +40,7 @@ def ticking(engine, kind):
     return tasks, ticks
 
 
+@pytest.mark.exhaustive_if(empty_engine="postgresql")
 @pytest.mark.parametrize("kind", ["in code", "at run time"])
 def test_a_worker_is_unhealthy_while_its_ticks_keep_failing(empty_engine, monkeypatch, kind):
     def fail(*_):
@@ -55,6 +56,7 @@ def test_a_worker_is_unhealthy_while_its_ticks_keep_failing(empty_engine, monkey
         wait_until(lambda: worker.is_healthy)
 
 
+@pytest.mark.exhaustive_if(empty_engine="postgresql")
 def test_a_failing_periodic_function_of_the_application_leaves_the_worker_healthy(empty_engine):
     failures = []
 

@@ -86,6 +86,7 @@ class Disturbed(Interpreter):
                     self._cancel()
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_disturbed_workflow_has_the_effects_of_one_undisturbed_run(each_app, seed):
     app, runs = each_app, {}

@@ -8,7 +8,11 @@ import pytest
 
 from tests.support.conditions import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.exhaustive_if(app="postgresql"),
+    pytest.mark.exhaustive_if(each_app="async postgresql"),
+    pytest.mark.slow,
+]
 
 
 class SlowHook:

@@ -181,6 +181,7 @@ def test_middleware_reaches_a_running_worker_and_suppresses_nothing(app):
     )
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.slow
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 @pytest.mark.parametrize("cause", ["exception", "commit"])
@@ -241,6 +242,7 @@ def test_on_failure_follows_dead_letters_whose_task_has_not_run(each_app):
     assert sorted(tenants.failures) == [("", "Reject", True, None), ("record", "Reject", True, None)]
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.slow
 def test_parking_postponing_cancelling_and_expiry_are_no_failures(each_app):
     app = each_app

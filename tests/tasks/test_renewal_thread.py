@@ -31,6 +31,7 @@ def test_a_callback_that_hangs_after_a_timeout_delays_no_other_timeout(app):
     assert sorted(passed) == [0, 1]
 
 
+@pytest.mark.exhaustive_if(on_server="async postgresql")
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 @pytest.mark.parametrize("ending", ["commits", "succeeds", "fails"])
 def test_a_long_lock_is_logged_once_and_the_outcome_follows_its_rollback(on_server, queue, ending, monkeypatch, caplog):

@@ -15,7 +15,7 @@ from qstore.worker.sessions.scoped import LOST_CHANGES
 from tests.support.application import Note
 from tests.support.conditions import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.exhaustive_if(app="postgresql"), pytest.mark.slow]
 
 
 request = ContextVar("request", default="none")

@@ -19,6 +19,9 @@ from qstore import InvalidInput, Worker
 from tests.support.application import BOTH_KINDS, Application, no_statements
 from tests.tasks.defining import task_of
 
+pytestmark = [pytest.mark.exhaustive_if(app="postgresql"), pytest.mark.exhaustive_if(each_app="async postgresql")]
+
+
 if TYPE_CHECKING:
     from fractions import Fraction
 

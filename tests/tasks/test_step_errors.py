@@ -22,6 +22,7 @@ class Declined(Exception):
     pass
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 def test_a_caught_error_is_raised_again_without_a_call(each_app, queue):
     app, caught = each_app, []
@@ -79,6 +80,7 @@ def test_an_error_that_no_step_follows_is_not_kept_even_after_a_commit(each_app)
     assert (app.calls, app.notes(), state_of(app, sent)) == (["card", "card"], ["declined"], "succeeded")
 
 
+@pytest.mark.exhaustive_if(app="postgresql")
 @pytest.mark.parametrize("way", ["timeout", "wait_for"])
 def test_a_step_that_asyncio_times_out_is_kept_as_a_timeout(app, way):
     app.is_async, timeouts = True, []
@@ -119,6 +121,7 @@ async def as_wait_for_does(step):
     task.result()
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize("raised", ["the same", "another", "another from none"])
 def test_an_error_that_the_task_raises_again_is_forgotten_and_the_retry_warns(each_app, raised, caplog):
     app = each_app
@@ -141,6 +144,7 @@ def test_an_error_that_the_task_raises_again_is_forgotten_and_the_retry_warns(ea
     assert caplog.text.count("is tried again, but the task has run the step 'alert' while it handled") == 1
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 def test_a_step_that_always_fails_beside_an_alert_ends_as_a_dead_letter_and_a_redrive_calls_it(each_app):
     app, last = each_app, []
 
@@ -162,6 +166,7 @@ def test_a_step_that_always_fails_beside_an_alert_ends_as_a_dead_letter_and_a_re
     assert (app.calls, state_of(app, sent)) == (["card", "alert", "card", "card", "card"], "succeeded")
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize("wraps", [False, True])
 def test_a_compensation_is_finished_if_one_of_its_steps_fails(each_app, wraps, caplog):
     app = each_app
@@ -223,6 +228,7 @@ INTERRUPTIONS: dict[str, Callable[[], BaseException]] = {
 }
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize("where", ["step", "task"])
 @pytest.mark.parametrize("kind", INTERRUPTIONS)
 def test_an_interruption_is_not_kept_and_ends_the_run_whatever_the_task_does(each_app, kind, where):
@@ -304,6 +310,7 @@ async def unstorable(flow):
     await flow.run("a", object)
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize(
     ("mistake", "reason"),
     [(repeated, "twice"), (nested, "inside"), (uncommitted, "uncommitted"), (unstorable, "cannot be stored")],
@@ -326,6 +333,7 @@ def test_a_mistake_is_a_dead_letter_at_once_although_the_task_catches_it(each_ap
     assert reason in app.reasons()[0]
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 def test_attempts_are_counted_since_the_last_kept_step(each_app, queue):
     app, seen, delays = each_app, [], []
@@ -372,6 +380,7 @@ def test_a_redrive_does_not_inherit_uncounted_attempts(each_app):
     assert app.calls == ["second"] * 2
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize("crashes", [1, 2])
 def test_crashes_are_counted_since_the_last_kept_step(each_app, crashes):
     app = each_app
@@ -415,6 +424,7 @@ def test_drain_keeps_and_forgets_errors_as_a_worker_does(each_database):
         assert (app.tasks.drain(session), app.calls, notes_in(session)) == (1, ["card", "card"], ["alert"])
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize("count", [True, False])
 def test_a_retry_that_the_task_raises_in_its_handler_calls_the_failed_step_again(each_app, count, caplog):
     app = each_app
@@ -434,6 +444,7 @@ def test_a_retry_that_the_task_raises_in_its_handler_calls_the_failed_step_again
     assert "is tried again, but the task has run the step 'alert'" in caplog.text
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize("kind", ["wait", "wait_for"])
 def test_a_wait_that_fails_in_the_handler_leaves_the_kept_error(each_app, kind):
     app = each_app
@@ -456,6 +467,7 @@ def test_a_wait_that_fails_in_the_handler_leaves_the_kept_error(each_app, kind):
     assert (app.calls, state_of(app, sent)) == (["card", "invoice"], "dead")
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize(("retry_on", "calls"), [((), ["use", "give back"]), (KeyError, ["use", "give back", "use"])])
 def test_without_retries_a_timeout_is_not_retried_after_a_cleanup(each_app, retry_on, calls):
     app = each_app
@@ -473,6 +485,7 @@ def test_without_retries_a_timeout_is_not_retried_after_a_cleanup(each_app, retr
     assert app.calls == calls
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 def test_another_database_that_cannot_be_reached_is_an_ordinary_error(each_app, tmp_path):
     app, warehouse = each_app, create_engine(f"sqlite:///{tmp_path}/missing/warehouse.sqlite")
 

@@ -14,7 +14,11 @@ from qstore.tasks.steps import stored_errors
 from tests.support.application import message, new_base
 from tests.support.workflows import failing, pass_sleeps, state_of, step_with, workflow
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.exhaustive_if(app="postgresql"),
+    pytest.mark.exhaustive_if(each_app="async postgresql"),
+    pytest.mark.slow,
+]
 
 
 def test_a_step_waits_for_its_retries_before_the_task_sees_its_error(each_app):

@@ -14,7 +14,7 @@ from qstore import Middleware, current_session, steps
 from qstore.worker.sessions.scoped import LOST_CHANGES
 from tests.support.application import BOTH_KINDS, Note
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.exhaustive_if(app="postgresql"), pytest.mark.slow]
 
 
 class Site:

@@ -84,6 +84,7 @@ def test_a_dead_letter_holds_the_task_back_until_its_redrive(each_app, despite_d
     assert state_of(app, sent) == "succeeded"
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql", ending="expired")
 @pytest.mark.parametrize("is_released", [False, True])
 @pytest.mark.parametrize("ending", ["cancelled", "expired"])
 def test_a_cancelled_or_expired_call_raises_a_kept_error_however_long_the_others_take(

@@ -58,6 +58,8 @@ def test_a_commit_outlasts_the_lock_timeout(on_server, queue, atomic):
     commit_during_open_cancel(on_server, queue, atomic=atomic, lock_timeout=20)
 
 
+@pytest.mark.exhaustive_if(on_server="postgresql", queue="orders")
+@pytest.mark.exhaustive_if(on_server="async postgresql", queue="default")
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 @pytest.mark.parametrize("atomic", [True, False])
 def test_a_wait_for_a_lock_is_no_silence_of_the_server(on_server, monkeypatch, queue, atomic):

@@ -106,6 +106,7 @@ def killed(*arguments: object) -> bool:
     return done.returncode == -9
 
 
+@pytest.mark.exhaustive_if(moment="row")
 @each_way
 @pytest.mark.parametrize(
     ("moment", "number"),

@@ -110,6 +110,7 @@ CHANGES: dict[str, Callable[[LocalKvRepository], object]] = {
 }
 
 
+@pytest.mark.exhaustive_if(change=["put before the other keys", "put after the other keys"])
 @pytest.mark.postgresql
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("way", ["directory to server", "server to directory"])

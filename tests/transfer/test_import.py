@@ -102,6 +102,7 @@ def test_line_that_is_not_a_row_is_refused_by_its_number(wrong: str, file: Path,
     assert not any(rows(str(tmp_path / "target")).values())
 
 
+@pytest.mark.exhaustive_if(target="directory")
 @pytest.mark.parametrize(
     "value", ['{"base64": "é"}', '{"base64": 1}', "{}", "[1]", str(2**70), "5", "null", '"\\ud800"']
 )

@@ -69,6 +69,7 @@ def under(prefix: str | None, found: dict[tuple[str | None, str], Any]) -> dict[
     return {(prefix, name): value for (_, name), value in found.items()}
 
 
+@pytest.mark.exhaustive_if(way="copy")
 @pytest.mark.postgresql
 @pytest.mark.parametrize("way", ["copy", "export"])
 def test_named_queues_move_between_all_kinds_of_place(way: str, tmp_path: Path) -> None:

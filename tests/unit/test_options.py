@@ -19,6 +19,13 @@ def test_unmarked(): require_marker("postgresql")
 def test_slow(): pass
 @mark.exhaustive
 def test_exhaustive(): pass
+@mark.exhaustive_if(a=[1, 2], b=3)
+@mark.parametrize("a, b", [(1, 3), (2, 3)])
+def test_matching(a, b): pass
+@mark.slow
+@mark.exhaustive_if(a=1, b=3)
+@mark.parametrize("a, b", [(1, 4)])
+def test_differing(a, b): pass
 @mark.postgresql
 def test_server(): require_marker("postgresql")
 @mark.mysql
@@ -38,8 +45,8 @@ def test_flaky():
     [
         ("", "quick server"),
         ("--db postgresql", "server"),
-        ("--db sqlite --slow", "quick slow"),
-        ("--all", "quick server slow exhaustive"),
+        ("--db sqlite --slow", "quick slow differing"),
+        ("--all", "quick server slow exhaustive matching differing"),
         ("--repeat-timing", "quick server timing"),
     ],
 )
@@ -56,4 +63,4 @@ def test_the_options_select_by_markers_and_the_report_names_the_rest(tmp_path, c
     assert ci_reports.check(suite, tmp_path) == 1
     printed = capsys.readouterr().out
     assert "No case has passed: suite.test_all::test_skipped" in printed
-    assert f"{len(passed)} of 9 test functions" in printed
+    assert f"{len(passed)} of 11 test functions" in printed

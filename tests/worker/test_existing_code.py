@@ -29,6 +29,9 @@ from qstore import (
 from qstore.worker.logs import logger
 from tests.support.shop import Shop, id_of
 
+pytestmark = [pytest.mark.exhaustive_if(shop="postgresql"), pytest.mark.exhaustive_if(place="emptied postgresql")]
+
+
 CUSTOMER: ContextVar[int | None] = ContextVar("customer", default=None)
 
 

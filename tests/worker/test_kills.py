@@ -99,6 +99,7 @@ def test_with_real_commits_no_worker_commits_after_it_has_lost_its_message(kille
     assert steps == sorted(steps)
 
 
+@pytest.mark.exhaustive_if(killed_shop="async postgresql")
 def test_no_task_without_a_session_is_lost_although_workers_are_killed(killed_shop: Shop, tmp_path: Path) -> None:
     stores, marks = marking_tasks().stores, tmp_path / "marks"
     assert stores.naming.metadata is not None
@@ -128,6 +129,7 @@ def test_message_that_kills_its_process_becomes_a_dead_letter_and_those_beside_i
     assert "crashes" in reason
 
 
+@pytest.mark.exhaustive_if(killed_shop="async postgresql")
 def test_deployments_under_load_lose_no_message(killed_shop: Shop, tmp_path: Path) -> None:
     """Only messages that a shutdown returned are delivered again."""
     kinds: dict[int, str] = {}

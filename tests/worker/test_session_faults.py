@@ -26,6 +26,8 @@ def execute(shop, statements):
             connection.exec_driver_sql(statement)
 
 
+@pytest.mark.exhaustive_if(store="localqueue", awaited="threads")
+@pytest.mark.exhaustive_if(store="transport", awaited="tasks")
 @pytest.mark.slow
 @pytest.mark.postgresql
 @both_kinds

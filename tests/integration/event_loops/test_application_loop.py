@@ -68,6 +68,7 @@ async def until(condition):
         await asyncio.sleep(0.01)
 
 
+@pytest.mark.exhaustive_if(application="postgresql+psycopg")
 def test_the_dashboard_reads_and_writes_in_its_own_threads(application):
     dead = add(stores.localqueue(application.sync, name="mail"), dead="timeout")
     app, threads = dashboard.asgi(application.engine, authorize=lambda _: "write"), set()

@@ -58,6 +58,7 @@ def check(directory: Path) -> None:
         assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
 
+@pytest.mark.exhaustive_if(store=["host", "session"])
 @pytest.mark.parametrize("store", STORES)
 def test_a_program_that_does_not_close_its_store_ends_silently(store: str, tmp_path: Path) -> None:
     with program("returns", store, tmp_path) as running:
@@ -65,6 +66,7 @@ def test_a_program_that_does_not_close_its_store_ends_silently(store: str, tmp_p
     check(tmp_path)
 
 
+@pytest.mark.exhaustive_if(store=["opened", "session"])
 @pytest.mark.parametrize("store", STORES)
 def test_a_program_that_fails_prints_only_its_own_error(store: str, tmp_path: Path) -> None:
     with program("fails", store, tmp_path) as running:
@@ -75,6 +77,7 @@ def test_a_program_that_fails_prints_only_its_own_error(store: str, tmp_path: Pa
     check(tmp_path)
 
 
+@pytest.mark.exhaustive_if(store=["opened", "host"])
 @pytest.mark.parametrize("store", STORES)
 def test_a_program_that_calls_exit_ends_with_its_own_exit_code(store: str, tmp_path: Path) -> None:
     with program("exits", store, tmp_path) as running:
@@ -82,6 +85,7 @@ def test_a_program_that_calls_exit_ends_with_its_own_exit_code(store: str, tmp_p
     check(tmp_path)
 
 
+@pytest.mark.exhaustive_if(store=["host", "session"])
 @pytest.mark.parametrize("store", STORES)
 def test_a_program_with_unfinished_calls_ends_silently(store: str, tmp_path: Path) -> None:
     with program("leaves_calls_under_way", store, tmp_path) as running:
@@ -96,6 +100,7 @@ def test_a_program_that_has_just_waited_for_messages_ends_silently(store: str, t
     check(tmp_path)
 
 
+@pytest.mark.exhaustive_if(store=["opened", "session"])
 @pytest.mark.parametrize("store", STORES)
 def test_an_idle_program_ends_at_ctrl_c(store: str, tmp_path: Path) -> None:
     with program("idles", store, tmp_path) as running:
@@ -108,6 +113,7 @@ def test_an_idle_program_ends_at_ctrl_c(store: str, tmp_path: Path) -> None:
     check(tmp_path)
 
 
+@pytest.mark.exhaustive_if(store=["host", "session"])
 @pytest.mark.parametrize("store", STORES)
 def test_a_program_that_waits_for_the_lock_ends_at_ctrl_c(store: str, tmp_path: Path) -> None:
     """In a session, the program can take as long as a call waits for the lock, which is five seconds."""

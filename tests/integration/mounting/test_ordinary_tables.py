@@ -157,6 +157,7 @@ def new_database(tmp_path):
     return partial(empty_database, path=tmp_path / "target.sqlite")
 
 
+@pytest.mark.exhaustive_if(empty_engine="postgresql", kind="reflected")
 @pytest.mark.parametrize("kind", ["metadata", pytest.param("reflected", marks=pytest.mark.slow)])
 def test_emptied_tables_are_like_new_ones(shop, empty_engine, kind):
     calls = shop.fill(empty_engine)
@@ -187,6 +188,7 @@ def finish(shop, engine, calls):
     assert left == {"limited:held back", *(f"{queue}:{then}" for queue in QUEUES for then in ("sleep", "cancelled"))}
 
 
+@pytest.mark.exhaustive_if(empty_engine="postgresql", way="reflected")
 @pytest.mark.parametrize(
     "way", ["reflected", on_postgresql("to the other kind"), pytest.param("metadata", marks=pytest.mark.slow)]
 )

@@ -26,14 +26,12 @@ from qstore.mounting import mount
 from qstore.write_session import write_session
 from tests.integration.example_shop import DEADLINE, Shop
 from tests.support.conditions import wait_until
+from tests.support.marks import exhaustive
 
 pytestmark = pytest.mark.slow
 
 
 SERVERS = ("shop.api:app", "shop.async_api:app")
-
-
-KILLS = 20
 
 
 CLIENTS = 3
@@ -154,7 +152,10 @@ def _kill_worker(shop: Shop, worker: subprocess.Popen[bytes], transport: Transpo
 
 
 @pytest.mark.timeout(400)
-def test_orders_are_charged_exactly_once_although_server_and_worker_are_killed(shop: Shop, engine: Engine) -> None:
+@pytest.mark.parametrize("kills", [4, exhaustive(20)])
+def test_orders_are_charged_exactly_once_although_server_and_worker_are_killed(
+    shop: Shop, engine: Engine, kills: int
+) -> None:
     enough, servers = Event(), cycle(SERVERS)
     transport = STORES.transport(engine, name="orders")
     with ThreadPoolExecutor(CLIENTS) as threads:
@@ -162,7 +163,7 @@ def test_orders_are_charged_exactly_once_although_server_and_worker_are_killed(s
         new = [Customer(shop, f"customer-{n}") for n in range(CLIENTS)]
         customers = {each: threads.submit(each.shops, enough) for each in new}
         try:
-            for _ in range(KILLS // 2):
+            for _ in range(kills // 2):
                 _kill_server(shop, server, customers)
                 server = shop.start_server(next(servers))
                 _kill_worker(shop, worker, transport)
@@ -173,7 +174,7 @@ def test_orders_are_charged_exactly_once_although_server_and_worker_are_killed(s
             shopping.result(DEADLINE)
         wait_until(shop.drained)
 
-    assert sum(customer.cut for customer in customers) >= KILLS // 2
+    assert sum(customer.cut for customer in customers) >= kills // 2
     orders = shop.rows("SELECT id, cents FROM orders ORDER BY id")
     assert [order_id for order_id, _ in orders] == sorted(each for customer in customers for each in customer.placed)
     assert shop.rows("SELECT order_id, cents FROM charges ORDER BY order_id") == orders
@@ -259,6 +260,7 @@ def _visit(shop: Shop, method: str, path: str) -> tuple[int, str]:
             return response.status, response.getheader("Location") or response.read().decode()
 
 
+@pytest.mark.exhaustive_if(server="shop.api:app")
 @pytest.mark.parametrize("server", SERVERS)
 def test_an_export_shows_its_progress_and_can_be_cancelled(shop: Shop, engine: Engine, server: str) -> None:
     with engine.begin() as connection:

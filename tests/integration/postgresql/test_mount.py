@@ -92,6 +92,7 @@ USED_UP = ("claim and ack", "park", "extend", "receive and ack", "purge")
 """Other operations have removed the rows that these operations need."""
 
 
+@pytest.mark.exhaustive_if(level="REPEATABLE READ")
 @pytest.mark.parametrize(("bind", "level"), [("Connection", LEVELS[0]), *(("Session", level) for level in LEVELS)])
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_each_operation_and_the_applications_row_are_committed_or_rolled_back_together(

@@ -74,6 +74,7 @@ OPERATIONS: dict[str, Callable[[PostgresHost, Any], Awaitable[object]]] = {
 }
 
 
+@pytest.mark.exhaustive_if(bind="AsyncConnection")
 @each_driver
 @each_bind
 @pytest.mark.parametrize("ending", ["rollback", "savepoint rollback", "commit"])

@@ -110,6 +110,7 @@ def _engine_state(engine: Engine) -> dict[str, object]:
     }
 
 
+@pytest.mark.exhaustive_if(level=["READ COMMITTED", "REPEATABLE READ"])
 @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE", "AUTOCOMMIT"])
 @pytest.mark.parametrize("bind", [*BINDS, "Engine"])
 def test_an_upgrade_and_operations_do_not_change_the_applications_engine(bind: str, level: Any) -> None:

@@ -50,6 +50,7 @@ WRITES = {
 }
 
 
+@pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize("kind", WRITES)
 @in_shop
 def test_other_writes_warn_once_for_each_watch_that_they_concern(shop, kind):
