@@ -74,6 +74,7 @@ def put_into_state(scene: Scene, steps: str) -> str:
     return ref
 
 
+@pytest.mark.exhaustive_if(each_database="postgresql", name="default")
 @pytest.mark.parametrize(
     ("name", "case"),
     [pytest.param(name, case, id=f"{name}: {case.steps or 'new'}") for name in CASES for case in CASES[name]],

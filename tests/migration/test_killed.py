@@ -98,6 +98,7 @@ def _kill_at_every_write(operation: Operation, path: str, store: str, at: str, a
     answer.put(dies_at - 1 if os.WEXITSTATUS(status) == 0 else -1)
 
 
+@pytest.mark.exhaustive_if(store="localqueue")
 @pytest.mark.parametrize(
     ("operation", "at"), [exhaustive(pytest.param(upgrades, "before_cursor_execute")), (opens, "after_cursor_execute")]
 )
@@ -115,6 +116,7 @@ def test_native_store_is_complete_or_absent_after_its_creation_was_killed(
         assert schema(path) == complete
 
 
+@pytest.mark.exhaustive_if(at="before_cursor_execute")
 @pytest.mark.parametrize("at", ["before_cursor_execute", "after_cursor_execute"])
 def test_mounted_stores_are_complete_or_absent_after_their_creation_was_killed(tmp_path: Path, at: str) -> None:
     host_mounts(tmp_path / "complete", "")
@@ -141,6 +143,7 @@ def test_mounted_stores_are_complete_or_absent_after_their_downgrade_was_killed(
         assert table_names(path) == set()
 
 
+@pytest.mark.exhaustive_if(store="transport")
 @pytest.mark.parametrize("store", STORES)
 def test_store_of_the_reference_implementation_keeps_all_rows_after_its_upgrade_was_killed(
     tmp_path: Path, store: str

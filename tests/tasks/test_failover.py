@@ -47,6 +47,7 @@ def application(metadata, effects, name):
     return tasks
 
 
+@pytest.mark.exhaustive_if(fault="freeze")
 @pytest.mark.timing
 @pytest.mark.skipif(sys.platform != "linux", reason="it finds the processes of the server in /proc")
 @pytest.mark.parametrize("fault", ["crash", "freeze"])

@@ -40,6 +40,7 @@ def other(each_database, tmp_path):
     app.engine.dispose()
 
 
+@pytest.mark.exhaustive_if(each_database="sqlite", how="copy")
 @pytest.mark.exhaustive_if(each_database="postgresql", how="export")
 @pytest.mark.parametrize("how", ["copy", "export"])
 @pytest.mark.parametrize("is_back", [False, True])
