@@ -10,6 +10,7 @@ import qstore
 from qstore import steps
 from tests.support import postgres
 from tests.support.application import only_sqlite
+from tests.support.marks import on_postgresql
 from tests.tasks.running import reader
 
 pytestmark = pytest.mark.slow
@@ -117,7 +118,9 @@ def test_a_call_from_a_request_and_an_empty_step_record_no_origin(app):
 
 
 @pytest.mark.parametrize("how", ["send", "send_on_commit"])
-@pytest.mark.parametrize("place", ["file", "database", "schema map", "search_path", "same tables"])
+@pytest.mark.parametrize(
+    "place", ["file", *map(on_postgresql, ["database", "schema map", "search_path", "same tables"])]
+)
 def test_only_the_stores_of_the_sender_record_its_ref(tmp_path, place, how):
     url = f"sqlite:///{tmp_path}/one" if place == "file" else postgres.empty_database()
     connect, metadata = partial(create_engine, poolclass=NullPool), MetaData()
