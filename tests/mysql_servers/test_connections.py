@@ -70,13 +70,17 @@ def fork_and_die_at_the_next_commit():
     if os.fork() == 0:
         sys.stdin.read()
         os._exit(0)
-    event.listen(Engine, "commit", lambda _: os.kill(os.getpid(), signal.SIGKILL))
+
+    @event.listens_for(Engine, "before_cursor_execute")
+    def die(connection, cursor, statement, *_):
+        if statement == "COMMIT":
+            os.kill(os.getpid(), signal.SIGKILL)
 
 async def increment_async():
     kv = await AsyncLocalKvRepository.open(sys.argv[1])
     await kv.increment("count")
     fork_and_die_at_the_next_commit()
-    await kv.increment("count")
+    await kv.pop("count")
 
 if sys.argv[2] in ("asyncmy", "aiomysql"):
     asyncio.run(increment_async())
@@ -84,7 +88,7 @@ else:
     kv = LocalKvRepository.open(sys.argv[1])
     kv.increment("count")
     fork_and_die_at_the_next_commit()
-    kv.increment("count")
+    kv.pop("count")
 """
 
 
