@@ -36,8 +36,8 @@ PID_FILE = os.environ.get("QSTORE_TEST_MYSQL_PID_FILE")
 
 LEDGERS = (
     "CREATE TABLE sent (token CHAR(32) PRIMARY KEY)",
-    "CREATE TABLE done (id SERIAL, token CHAR(32), group_id VARCHAR(9), seq BIGINT, KEY (token))",
-    "CREATE TABLE counted (id SERIAL)",
+    "CREATE TABLE done (id SERIAL PRIMARY KEY, token CHAR(32), group_id VARCHAR(9), seq BIGINT, KEY (token))",
+    "CREATE TABLE counted (id SERIAL PRIMARY KEY)",
 )
 SENT = text("INSERT INTO sent VALUES (:token)")
 DONE = text("INSERT INTO done (token, group_id, seq) VALUES (:token, :group_id, :seq)")
