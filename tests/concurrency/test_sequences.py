@@ -22,7 +22,7 @@ from tests.support.marks import on_postgresql
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.exhaustive_if(kind=["async session", "asyncpg session"])
+@pytest.mark.exhaustive_if(kind=["mysql session", "async session", "asyncpg session"])
 @pytest.mark.parametrize("kind", parameters(CHOSEN, IN_CI))
 @pytest.mark.parametrize("store", STORES)
 def test_each_call_returns_what_the_model_expects(store: str, kind: str, tmp_path: Path) -> None:

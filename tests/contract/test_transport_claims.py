@@ -165,6 +165,7 @@ def test_a_message_without_group_row_is_delivered_after_the_next_publish_to_its_
     assert drained(transport) == ["orphan", "b"]
 
 
+@pytest.mark.exhaustive_if(backend=["async session", "asyncpg session", "mysql session"])
 @pytest.mark.parametrize("floor", [0, 2])
 def test_of_many_groups_with_expired_leases_the_one_claimed_longest_ago_comes_first(
     backend: Backend, clock: ManualClock, floor: int

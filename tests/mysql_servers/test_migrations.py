@@ -103,6 +103,7 @@ def test_stores_in_another_database(engine: Engine) -> None:
         assert tables_of(other) == []
 
 
+@pytest.mark.exhaustive_if(store="activity")
 @pytest.mark.slow
 @pytest.mark.parametrize("store", STORES)
 @pytest.mark.parametrize("way", ["upgrade", "create_all"])
