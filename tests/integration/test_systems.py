@@ -122,6 +122,7 @@ def test_async_store_works_in_the_default_event_loop(url):
     assert run_in_default_loop(main()) == ["one"]
 
 
+@pytest.mark.postgresql
 @only_windows
 @pytest.mark.parametrize("use", ["open", "engine", "session", "worker"])
 def test_psycopg_in_the_default_event_loop_is_refused_with_both_remedies(url, use):
