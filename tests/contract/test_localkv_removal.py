@@ -1,11 +1,15 @@
 """`pop`, `touch`, `delete_many` and `delete_prefix`."""
 
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count
 from threading import Barrier
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from qstore import InvalidInput, InvalidType
+from qstore.localkv import prefixes
 from tests.contract.formats import each_format, only_v2
 from tests.support.backends import every_backend
 
@@ -78,6 +82,17 @@ def test_delete_prefix_works_in_batches_and_takes_no_pattern(kv, backend, monkey
     kv.put_many(dict.fromkeys(["a", "a:", "a:ü", "a;", "A:b", "a%b", "a_b"], b""))
     assert [kv.delete_prefix(prefix) for prefix in ("a%", "a_", "a:", "a:")] == [1, 1, 4, 0]
     assert stored_keys(backend) == ["A:b", "a", "a;"]
+
+
+def test_delete_prefix_pauses_for_other_writers_on_sqlite(shared_backend, monkeypatch):
+    sleep, async_sleep = Mock(return_value=None), AsyncMock()
+    monkeypatch.setattr(prefixes, "time", SimpleNamespace(sleep=sleep, monotonic=count().__next__))
+    monkeypatch.setattr(prefixes, "asyncio", SimpleNamespace(sleep=async_sleep))
+    monkeypatch.setattr(prefixes, "BATCH", 1)
+    kv = shared_backend.localkv()
+    kv.put_many({"a1": b"", "a2": b"", "a3": b""})
+    assert kv.delete_prefix("a") == 3
+    assert sleep.call_count + async_sleep.await_count == (2 if shared_backend.one_writer else 0)
 
 
 def test_delete_prefix_keeps_the_keys_of_qstore(backend, monkeypatch):
