@@ -111,6 +111,16 @@ def test_a_lock_whose_renewals_fail_is_lost_from_their_error(kv, monkeypatch):
     assert str(raised.value.__cause__) == "no answer"
 
 
+def test_a_blocked_release_advises_a_separate_file(kv, monkeypatch, caplog):
+    def fail(*_):
+        raise StoreBusy("call repository.within(session)")
+
+    with kv.lock("report"):
+        monkeypatch.setattr(LocalKvRepository, "_key", fail)
+    assert "give locks a file of their own" in caplog.text
+    assert "within(session)" not in caplog.text
+
+
 def test_a_release_that_cannot_be_written_only_warns(kv, shared_backend, caplog):
     with kv.lock("report"):
         shared_backend.refuse("localkv", "BEFORE DELETE ON {kv}")
