@@ -20,7 +20,7 @@ from tests.support import postgres
 from tests.support.backends import MOUNTED
 from tests.support.marks import exhaustive_except
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 
 
 ROWS = 100_000
@@ -201,7 +201,6 @@ def too_much(plan: dict[str, Any]) -> list[str]:
     ]
 
 
-@pytest.mark.postgresql
 @pytest.mark.parametrize("name", HOT)
 def test_frequent_statement_reads_and_sorts_few_rows(filled: psycopg.Connection[Any], name: str) -> None:
     assert too_much(explained_hot(filled, name)) == []
