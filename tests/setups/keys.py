@@ -16,8 +16,9 @@ def typed_values_and_locks(app):
 
     @app.task()
     def add_to_total(session: Session) -> None:
-        app.work(session, "total")
+        app.begin(session)
         done(totals(session).update("ada", lambda total: total + 1))
+        app.work(session, "total")  # last, because it can select a role or a schema without access to the stores
 
     with app.request() as session:
         done(totals(session).put_many({"ada": Decimal("1.10"), "bob": Decimal(0)}, ttl=3600))
