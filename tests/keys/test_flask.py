@@ -43,6 +43,14 @@ def test_the_methods_of_a_cache(kv_url, kv):
     assert list(kv.iter_prefix("")) == [("other:kept", b"1")]
 
 
+@pytest.mark.parametrize("timeout", [-1, -60])
+def test_a_negative_timeout_ends_the_entry_as_in_simple_cache(kv_url, timeout):
+    for cache in (cache_on(kv_url), cache_on(None, CACHE_TYPE="SimpleCache")):
+        cache.set("price", 50)
+        assert cache.set("price", 60, timeout=timeout)
+        assert cache.get("price") is None
+
+
 def test_each_path_of_a_visitor_is_cached_under_a_key_of_its_own(kv_url):
     cache, computed = cache_on(kv_url), []
     cache.app.debug = True  # otherwise, Flask-Caching only logs the errors of its back end
