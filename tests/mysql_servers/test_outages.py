@@ -270,8 +270,26 @@ def test_an_operation_that_is_cancelled_while_its_isolation_level_is_set_returns
     asyncio.run(cancel_at_checkout())
 
 
+def test_a_session_of_a_worker_that_is_cancelled_while_its_isolation_level_is_set_returns_its_connection(url):
+    async def cancel_at_checkout():
+        engine = create_async_engine(mysql.with_driver(url, "asyncmy"))
+        sessions = async_sessionmaker(for_worker(engine))
+        await new_tasks(MetaData()).worker(sessions, queues=["plain"]).drain()
+        async with sessions() as session:
+            selecting = asyncio.ensure_future(session.execute(select(1)))
+            returned = []
+            event.listen(engine.pool, "checkout", lambda *_: selecting.cancel())
+            event.listen(engine.pool, "checkin", lambda *_: returned.append(True))
+            await asyncio.wait([selecting])
+        assert (selecting.cancelled(), returned) == (True, [True])
+        await engine.dispose()
+
+    mysql.empty_tables(url)
+    asyncio.run(cancel_at_checkout())
+
+
 @pytest.mark.parametrize("fault", ["disconnect", "cancellation"])
-def test_the_pool_of_a_worker_gets_a_connection_back_whose_isolation_level_cannot_be_reset(url, fault):
+def test_the_pool_gets_a_connection_back_whose_isolation_level_cannot_be_reset(url, fault):
     def disturb(*_):
         if fault == "disconnect":
             mysql.end_sessions(url)
@@ -280,9 +298,7 @@ def test_the_pool_of_a_worker_gets_a_connection_back_whose_isolation_level_canno
 
     async def disturb_checkin():
         engine = create_async_engine(mysql.with_driver(url, "asyncmy"), pool_size=1, max_overflow=0, pool_timeout=5)
-        tasks = new_tasks(MetaData())
-        await tasks.worker(async_sessionmaker(for_worker(engine)), queues=["plain"]).drain()
-        queue = tasks.stores.localqueue(for_worker(engine), name="plain")
+        queue = new_tasks(MetaData()).stores.localqueue(for_worker(engine), name="plain")
         event.listen(engine.pool, "reset", disturb, once=True)
         with pytest.raises(asyncio.CancelledError) if fault == "cancellation" else nullcontext():
             await asyncio.ensure_future(queue.peek())

@@ -21,6 +21,7 @@ from qstore.backends.database.silence import end_silent_pings
 from qstore.backends.database.transaction import Cleanup, Row, StoreContext, Transaction
 from qstore.backends.database.watcher import Available, CountAvailable
 from qstore.backends.mysql.engine import connected, is_prepared, note_answer, seems_alive
+from qstore.backends.mysql.level_changes import guard_level_changes
 from qstore.backends.mysql.outages import RunningConnections
 from qstore.backends.mysql.settings import own_settings
 from qstore.backends.mysql.transaction import MySQLTransaction, uses_autocommit
@@ -76,6 +77,8 @@ class MySQLEngineDatabase(EngineDatabase):
         super().__init__(engine, context.quoted_for(engine.name))
         self._is_prepared = is_prepared(engine)
         self._running = RunningConnections()
+        if "isolation_level" in engine.get_execution_options():
+            guard_level_changes(engine.dialect)
 
     @property
     @override

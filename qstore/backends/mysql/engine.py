@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -136,8 +136,6 @@ def connected(engine: Engine) -> Connection:
     if engine.dialect.is_async:
         use_running_loop(engine)
     try:
-        if engine.dialect.is_async and "isolation_level" in engine.get_execution_options():
-            return _connect_cancellably(engine)
         return engine.connect()
     except DBAPIError as error:
         was_reached = engine.dialect.server_version_info is not None
@@ -147,18 +145,6 @@ def connected(engine: Engine) -> Connection:
             f"{display_name(engine)}: cannot connect to the server, which may be starting. Nothing was changed: repeat"
             f" the call later. {in_one_line(error)}"
         ) from error
-
-
-def _connect_cancellably(engine: Engine) -> Connection:
-    """As `engine.connect`, which leaks its connection if it is cancelled while it sets the isolation level."""
-    connection = Connection.__new__(Connection)
-    try:
-        Connection.__init__(connection, engine)
-    except BaseException:
-        with suppress(AttributeError):  # it has got no connection from the pool
-            connection.invalidate()
-        raise
-    return connection
 
 
 def _with_driver(url: URL, drivers: dict[str, str]) -> URL:

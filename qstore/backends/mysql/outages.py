@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import Any
 
 from sqlalchemy import Connection, Dialect, Engine, event
@@ -17,6 +16,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from qstore.backends.database.silence import shut_down
 from qstore.backends.database.sockets import has_input, mysql_socket
 from qstore.backends.mysql.guard import note_rollbacks
+from qstore.backends.mysql.level_changes import guard_level_changes
 from qstore.backends.mysql.settings import with_worker
 from qstore.backends.mysql.transaction import SENT_AT
 
@@ -59,9 +59,9 @@ def prepare_for_worker(engine: Engine) -> None:
     if engine.dialect in with_worker:
         return
     with_worker.add(engine.dialect)
+    guard_level_changes(engine.dialect)
     event.listen(engine.dialect, "do_connect", _connect_in_time)
     event.listen(engine.dialect, "handle_error", note_rollbacks)
-    event.listen(engine.pool, "reset", _guard_resets)
     event.listen(engine.pool, "checkin", _note_use)
     event.listen(engine.pool, "checkout", _replace_if_closed)
 
@@ -75,23 +75,6 @@ def sessions_on_server(connection: Connection) -> tuple[int, list[int]]:
 def session_of(driver: Any) -> int | None:
     """Return the id of the session of a driver's connection. None if the connection is closed."""
     return None if mysql_socket(driver) < 0 else int(driver.thread_id())
-
-
-def _guard_resets(_connection: object, entry: Any, _state: object) -> None:
-    """SQLAlchemy is about to reset the isolation level. If that fails, the pool would lose this entry for ever."""
-    resets = getattr(entry, "finalize_callback", [])  # private: no event surrounds them
-    for index in range(len(resets)):
-        resets[index] = partial(_reset_or_discard, resets[index], entry)
-
-
-def _reset_or_discard(reset: Callable[[Any], None], entry: Any, connection: Any) -> None:
-    try:
-        reset(connection)
-    except Exception as error:  # noqa: BLE001  the work on the connection is done, so its user must get no error
-        entry.invalidate(error)
-    except BaseException as error:
-        entry._checkin_failed(error, _fairy_was_created=False)
-        raise
 
 
 def _note_use(_connection: object, entry: ConnectionPoolEntry) -> None:
