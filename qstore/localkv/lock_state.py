@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from secrets import token_hex
 from typing import Any
 
-from qstore.backends.database.errors import in_one_line
+from qstore.backends.database.errors import in_one_line, is_disconnect
 from qstore.common.validation import Seconds, check_text, seconds
 from qstore.errors import InvalidInput, LockLost, LockTimeout, QstoreError, StoreBusy
 from qstore.localkv.arguments import LONGEST_KEY, OWN_PREFIX
@@ -80,7 +80,8 @@ class Hold:
         """Log that the key stays until it expires."""
         text = "the lock %r cannot be released, and expires within %g s: %s"
         reason = in_one_line(error)
-        if isinstance(error, StoreBusy):  # its own advice, to join the transaction, does not hold for a lock
+        is_blocked = isinstance(error, StoreBusy) and not is_disconnect(error.__cause__ or error)
+        if is_blocked:  # the error's own advice, to join the transaction, does not hold for a lock
             reason = "an open transaction blocks its key. On SQLite, give locks a file of their own"
         log.warning(text, self._name, self._ttl, reason)
 

@@ -6,6 +6,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from sqlalchemy.exc import DBAPIError
 
 from qstore import InvalidInput, LocalKvRepository, LockLost, LockTimeout, QstoreError, StoreBusy
 from qstore.localkv.lock_state import Hold
@@ -119,6 +120,15 @@ def test_a_blocked_release_advises_a_separate_file(kv, monkeypatch, caplog):
         monkeypatch.setattr(LocalKvRepository, "_key", fail)
     assert "give locks a file of their own" in caplog.text
     assert "within(session)" not in caplog.text
+
+
+def test_a_release_without_a_connection_names_that_cause(kv, monkeypatch, caplog):
+    def fail(*_):
+        raise StoreBusy("cannot connect") from DBAPIError(None, None, OSError(), connection_invalidated=True)
+
+    with kv.lock("report"):
+        monkeypatch.setattr(LocalKvRepository, "_key", fail)
+    assert "expires within 30 s: cannot connect" in caplog.text
 
 
 def test_a_release_that_cannot_be_written_only_warns(kv, shared_backend, caplog):
