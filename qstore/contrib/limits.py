@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+import random
 import time
 from typing import Any
 
-from limits.storage import Storage
+from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 from typing_extensions import override
 
 from qstore.backends.database.errors import ERRORS
 from qstore.contrib.keyspace import Keyspace
+from qstore.contrib.windows import MovingWindow, SlidingWindow
 from qstore.errors import QstoreError
 
+# The keys of `limits` end with a unit of time, so no key of a fixed window ends like these.
+_MOVING = "/moving"
+_SLIDING = "/sliding"
 
-class QstoreStorage(Storage):
-    """Counts in fixed windows. Takes the options `url`, `localkv`, `prefix`, `pooled` and `durability`."""
+_FIRST_BACKOFF = 0.005
+_LONGEST_BACKOFF = 0.5
+
+
+class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
+    """Counts in fixed windows, moving windows and sliding windows. The options are those of `Keyspace`."""
 
     STORAGE_SCHEME = ["qstore"]  # noqa: RUF012  the base class declares it so
 
@@ -45,6 +54,30 @@ class QstoreStorage(Storage):
         return entry.expires_at / 1000
 
     @override
+    def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        return self._hit(MovingWindow, key + _MOVING, limit, expiry, amount)
+
+    @override
+    def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
+        value = self._keys.kv.get(self._keys.key(key + _MOVING))
+        window = MovingWindow(value, expiry, time.time())
+        return window.start, window.count
+
+    @override
+    def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        return self._hit(SlidingWindow, key + _SLIDING, limit, expiry, amount)
+
+    @override
+    def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
+        value = self._keys.kv.get(self._keys.key(key + _SLIDING))
+        window = SlidingWindow(value, expiry, time.time())
+        return window.previous, window.seconds_left, window.current, window.ttl
+
+    @override
+    def clear_sliding_window(self, key: str, expiry: int) -> None:
+        self._keys.kv.delete(self._keys.key(key + _SLIDING))
+
+    @override
     def check(self) -> bool:
         try:
             self._keys.kv.exists(self._keys.key("check"))
@@ -58,4 +91,24 @@ class QstoreStorage(Storage):
 
     @override
     def clear(self, key: str) -> None:
-        self._keys.kv.delete(self._keys.key(key))
+        # Before version 5.2, `limits` also clears a sliding window with this method.
+        self._keys.kv.delete_many(map(self._keys.key, [key, key + _MOVING, key + _SLIDING]))
+
+    def _hit(self, kind: type[MovingWindow | SlidingWindow], key: str, limit: int, expiry: int, amount: int) -> bool:
+        """Count a hit if the limit allows it. A refused hit writes nothing."""
+        if amount <= 0:
+            return True
+        kv = self._keys.kv
+        stored_key = self._keys.key(key)
+        backoff = _FIRST_BACKOFF
+        while True:
+            value = kv.get(stored_key)
+            window = kind(value, expiry, time.time())
+            if window.count + amount > limit:
+                return False
+            is_counted = kv.compare_and_set(stored_key, value, window.value_with_hit(amount, limit), ttl=window.ttl)
+            if is_counted:
+                return True
+            # Another hit was first. Without a backoff, a burst on one key would spend its time on conflicts.
+            time.sleep(random.uniform(0, backoff))  # noqa: S311  not for cryptography
+            backoff = min(2 * backoff, _LONGEST_BACKOFF)
