@@ -8,11 +8,12 @@ from typing import Any, Generic, TypeVar
 from pydantic import TypeAdapter, ValidationError
 
 from qstore.backends.aio.binds import AsyncBind
+from qstore.backends.backend import backend_of
 from qstore.backends.binds import CallerTransaction
 from qstore.common.validation import Seconds, check_list, check_text
 from qstore.errors import InvalidType, UndecodableValue, short_repr
 from qstore.localkv.arguments import KEEP_EXPIRY, OWN_PREFIX
-from qstore.repository import awaited
+from qstore.repository import AsyncRepository, awaited
 from qstore.repository.sequences import Operations, in_sequence
 from qstore.serialization import dump_typed
 from qstore.serialization.decoding import problems, read
@@ -74,6 +75,8 @@ class TypedKeys(Generic[T]):
     def update(self, key: str, function: Callable[[T | None], T], *, ttl: Seconds | None = KEEP_EXPIRY) -> T:
         """Change a value without losing a concurrent change. Returns the new value.
 
+        In your own transaction on SQLite, this takes the write lock before it reads, and so does `pop`.
+
         Args:
             key: The key, which need not exist.
             function: A sync function that takes the value or None, and returns the new value. It is called again if
@@ -110,6 +113,7 @@ class TypedKeys(Generic[T]):
         return dict(self._item(key, raw) for key, raw in found.items())
 
     def _update(self, key: str, function: Callable[[T | None], T], ttl: Seconds | None) -> Operations[T]:
+        yield self._take_write_lock()
         while True:
             old = yield self._kv.get(key)
             value = function(None if old is None else self._decode(key, old))
@@ -118,6 +122,7 @@ class TypedKeys(Generic[T]):
                 return value
 
     def _pop(self, key: str) -> Operations[T | None]:
+        yield self._take_write_lock()
         while True:
             raw = yield self._kv.get(key)
             if raw is None:
@@ -126,6 +131,17 @@ class TypedKeys(Generic[T]):
             is_deleted = yield self._kv.delete(key, if_value=raw)
             if is_deleted:
                 return value
+
+    def _take_write_lock(self) -> object:
+        """Take SQLite's write lock in the caller's transaction. With an async repository, the result is awaitable.
+
+        A transaction that has read first cannot wait for the lock, and cannot write after any other commit.
+        """
+        repository = self._kv._sync if isinstance(self._kv, AsyncRepository) else self._kv
+        database = repository._database
+        if database.is_callers and backend_of(database.engine).has_write_lock:
+            return database.write(lambda _: None)
+        return None
 
     def _stored_key(self, key: str) -> str:
         return self._prefix + check_text("key", key)

@@ -2,14 +2,18 @@
 
 import asyncio
 from decimal import Decimal
+from typing import Annotated
 
 import pytest
-from pydantic import BaseModel
+from pydantic import AfterValidator, BaseModel
 from sqlalchemy import MetaData, select
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import qstore
 from tests.support.marks import MYSQL, POSTGRESQL
+from tests.support.situations import disposed, host_engine, recipe_engine
+from tests.support.write_lock import is_free
 
 
 class Cart(BaseModel):
@@ -65,6 +69,57 @@ def test_typed_keys_commit_with_the_transaction(kv_engine):
             carts.within(session).update(ending.__name__, lambda _: CART)
             ending(session)
     assert dict(carts.items()) == {"commit": CART}
+
+
+@pytest.fixture
+def counts_file(tmp_path):
+    """A SQLite file in which the key `count` is 1."""
+    with qstore.LocalKvRepository.open(tmp_path) as kv:
+        kv.put("count", b"1")
+    return tmp_path / "localkv.sqlite"
+
+
+def int_that_notes_the_write_lock(path, was_free):
+    """Return a type that appends to `was_free`, whenever a value is read, whether another connection could write."""
+
+    def note(number):
+        was_free.append(is_free(path))
+        return number
+
+    return Annotated[int, AfterValidator(note)]
+
+
+READS_AND_WRITES = {
+    "update": lambda counts: counts.update("count", lambda number: number),
+    "pop": lambda counts: counts.pop("count"),
+}
+
+
+@pytest.mark.parametrize("make_engine", [host_engine, recipe_engine])
+@pytest.mark.parametrize("method", READS_AND_WRITES)
+def test_no_writer_comes_between_the_read_and_the_write_in_a_session(counts_file, make_engine, method):
+    was_free = []
+    value_type = int_that_notes_the_write_lock(counts_file, was_free)
+    with disposed(make_engine(counts_file)) as engine, Session(engine) as session:
+        assert READS_AND_WRITES[method](qstore.LocalKvRepository(session).typed(value_type)) == 1
+    assert set(was_free) == {False}
+
+
+@pytest.mark.parametrize("method", READS_AND_WRITES)
+def test_no_writer_comes_between_the_read_and_the_write_in_an_async_session(counts_file, method):
+    was_free = []
+    value_type = int_that_notes_the_write_lock(counts_file, was_free)
+
+    async def change():
+        engine = create_async_engine(f"sqlite+aiosqlite:///{counts_file}")
+        try:
+            async with AsyncSession(engine) as session:
+                return await READS_AND_WRITES[method](qstore.AsyncLocalKvRepository(session).typed(value_type))
+        finally:
+            await engine.dispose()
+
+    assert asyncio.run(change()) == 1
+    assert set(was_free) == {False}
 
 
 @pytest.mark.parametrize("kv_url", [POSTGRESQL, MYSQL], indirect=True)
