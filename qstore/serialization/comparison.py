@@ -194,6 +194,12 @@ def _other_type(sent: object, arrived: object) -> Loss:
     if sent is _ABSENT or arrived is _ABSENT or sent is None or arrived is None:
         return _CHANGED
     name = type(sent).__name__
+    if name == type(arrived).__name__:
+        return Loss(
+            f"{_EXPECTED} {name}, which would arrive as another class with the same name",
+            "Use one class for the type and the value. If the class was defined again, as by a cell of a notebook or a"
+            " reload, also repeat the code that declares the type or has created the value",
+        )
     return Loss(
         f"{_EXPECTED} {name}, which would arrive as {type(arrived).__name__}",
         f"Declare {name} as the type. In a union, give each class a Literal field with a value of its own",

@@ -2,11 +2,12 @@
 
 import pickle
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import make_dataclass
 from decimal import Decimal
 from typing import Any
 
 import pytest
-from pydantic import BaseModel, TypeAdapter
+from pydantic import BaseModel, TypeAdapter, create_model
 
 from qstore import InvalidInput, InvalidType, PayloadTooLarge, QstoreError, UndecodablePayload, UndecodableValue
 from tests.contract.formats import each_format, only_v2
@@ -112,6 +113,15 @@ def test_a_value_of_another_type_or_one_that_would_change_is_refused(checking_ba
     with pytest.raises(InvalidType, match="value_type"):
         kv.typed("Cart")
     assert (kv.exists("key"), queue.peek()) == (False, [])
+
+
+@pytest.mark.parametrize("define", [create_model, lambda name: make_dataclass(name, [])], ids=["model", "dataclass"])
+def test_the_error_tells_two_classes_with_one_name_apart(checking_backend, define):
+    first, second = define("Cart"), define("Cart")
+    with pytest.raises(InvalidInput, match="another class with the same name at 0"):
+        checking_backend.localkv().typed(list[first]).put("key", [second()])
+    with pytest.raises(InvalidInput, match="defined again"):
+        checking_backend.localqueue().typed(first).send(second())
 
 
 def test_a_typed_queue_returns_its_type_and_a_misfit_blocks_no_other_message(backend):
