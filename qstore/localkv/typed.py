@@ -16,7 +16,7 @@ from qstore.localkv.arguments import KEEP_EXPIRY, OWN_PREFIX
 from qstore.repository import AsyncRepository, awaited
 from qstore.repository.sequences import Operations, in_sequence
 from qstore.serialization import dump_typed
-from qstore.serialization.decoding import problems, read
+from qstore.serialization.decoding import as_cause, problems, read
 
 T = TypeVar("T")
 
@@ -157,7 +157,7 @@ class TypedKeys(Generic[T]):
             return read(raw, self._adapter)
         except ValidationError as error:
             message = f"key {short_repr(key)}: the stored value does not fit the type: {problems(error)}"
-            raise UndecodableValue(message, key=key.removeprefix(self._prefix), raw=raw) from error
+            raise UndecodableValue(message, key=key.removeprefix(self._prefix), raw=raw) from as_cause(error)
 
 
 class AsyncTypedKeys(Generic[T]):

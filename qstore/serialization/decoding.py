@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from typing import Any, Never, TypeVar
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
@@ -10,6 +11,12 @@ from pydantic import JsonValue, TypeAdapter, ValidationError
 from qstore.errors import UndecodablePayload
 
 T = TypeVar("T")
+
+NAMED_PROBLEMS = 5
+"""The number of pydantic's problems that the message of an error names."""
+
+MOST_PROBLEMS_OF_CAUSE = 500
+"""A ValidationError with more problems does not become the cause of an error, because a traceback prints them all."""
 
 
 def decode(id: int, raw: bytes, adapter: TypeAdapter[T]) -> T:
@@ -19,7 +26,7 @@ def decode(id: int, raw: bytes, adapter: TypeAdapter[T]) -> T:
     except ValidationError as error:
         raise UndecodablePayload(
             f"message {id}: the stored payload cannot be decoded: {problems(error)}", id=id, raw=_readable(raw)
-        ) from error
+        ) from as_cause(error)
 
 
 def read(raw: bytes | str, adapter: TypeAdapter[T]) -> T:
@@ -53,9 +60,37 @@ def as_text(id: int, raw: bytes) -> str:
 
 
 def problems(error: ValidationError) -> str:
-    """Describe a ValidationError without the payload: errors are logged, and payloads can be confidential."""
-    found = error.errors(include_url=False, include_context=False, include_input=False)
-    return "; ".join(f"{'.'.join(map(str, each['loc']))}: {each['msg']}".removeprefix(": ") for each in found)
+    """Describe the first problems without the payload: errors are logged, and payloads can be confidential."""
+    descriptions = []
+    for problem in _first_problems(error):
+        path = _printable(".".join(map(str, problem["loc"])))
+        descriptions.append(f"{path}: {_printable(problem['msg'])}".removeprefix(": "))
+    if error.error_count() > NAMED_PROBLEMS:
+        descriptions.append(f"and {error.error_count() - NAMED_PROBLEMS:,} more")
+    return "; ".join(descriptions)
+
+
+def as_cause(error: Exception) -> Exception | None:
+    """Return an error for `raise … from`, or None for a ValidationError that would flood a traceback."""
+    if isinstance(error, ValidationError) and error.error_count() > MOST_PROBLEMS_OF_CAUSE:
+        return None
+    return error
+
+
+def _first_problems(error: ValidationError) -> Iterator[dict[str, Any]]:
+    """Parse the start of an error's JSON array. `errors()` builds a dict for each problem, which is much slower."""
+    array = error.json(include_url=False, include_context=False, include_input=False)
+    position = 0
+    for _ in range(min(error.error_count(), NAMED_PROBLEMS)):
+        problem, position = json.JSONDecoder().raw_decode(array, position + 1)  # after the bracket or a comma
+        yield problem
+
+
+def _printable(text: str) -> str:
+    """Shorten a long text, and escape its control characters. It can contain the keys of a stored dict."""
+    if len(text) > 400:
+        text = f"{text[:200]}…{text[-200:]}"
+    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)
 
 
 def _readable(raw: bytes) -> str | bytes:

@@ -1,13 +1,15 @@
 """`typed` of the localkv and of the localqueue."""
 
+import json
 import pickle
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import make_dataclass
 from decimal import Decimal
 from typing import Any
 
 import pytest
-from pydantic import BaseModel, TypeAdapter, create_model
+from pydantic import BaseModel, PositiveInt, TypeAdapter, create_model
 
 from qstore import InvalidInput, InvalidType, PayloadTooLarge, QstoreError, UndecodablePayload, UndecodableValue
 from tests.contract.formats import each_format, only_v2
@@ -98,6 +100,26 @@ def test_a_stored_value_that_does_not_fit_raises_and_stays(backend):
         assert (raised.value.key, raised.value.raw) == ("ada", b"\xffsecret")
         assert "secret" not in str(raised.value)
     assert kv.get("cart:ada") == b"\xffsecret"
+
+
+def test_an_error_names_only_the_first_problems_and_escapes_them(backend):
+    kv, queue = backend.localkv(), backend.localqueue()
+    wrong = {"\x1b[2J\n": -1, "long" * 1000: -1} | {f"item {number}": -1 for number in range(998)}
+    kv.put("key", json.dumps(wrong).encode())
+    queue.send(wrong)
+    stocks, orders = kv.typed(dict[str, PositiveInt]), queue.typed(dict[str, PositiveInt])
+    refusals = [
+        (UndecodableValue, lambda: stocks.get("key")),
+        (UndecodablePayload, lambda: orders.peek()[0].payload),
+        (InvalidInput, lambda: stocks.put("key", wrong)),
+        (InvalidInput, lambda: orders.send(wrong)),
+    ]
+    for kind, refused in refusals:
+        with pytest.raises(kind, match=r"\\x1b\[2J\\n: Input should be greater than 0; .*; and 995 more") as raised:
+            refused()
+        assert str(raised.value).isprintable()
+        assert len(str(raised.value)) < 1000
+        assert len("".join(traceback.format_exception(raised.value))) < 20_000
 
 
 def test_a_value_of_another_type_or_one_that_would_change_is_refused(checking_backend):
