@@ -6,10 +6,10 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import make_dataclass
 from decimal import Decimal
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
-from pydantic import BaseModel, PositiveInt, TypeAdapter, create_model
+from pydantic import AfterValidator, BaseModel, PositiveInt, TypeAdapter, create_model
 
 from qstore import InvalidInput, InvalidType, PayloadTooLarge, QstoreError, UndecodablePayload, UndecodableValue
 from tests.contract.formats import each_format, only_v2
@@ -120,6 +120,18 @@ def test_an_error_names_only_the_first_problems_and_escapes_them(backend):
         assert str(raised.value).isprintable()
         assert len(str(raised.value)) < 1000
         assert len("".join(traceback.format_exception(raised.value))) < 20_000
+
+
+def test_a_refused_value_is_checked_only_once(checking_backend):
+    checked = []
+
+    def refuse(number):
+        checked.append(number)
+        raise ValueError("sold out")
+
+    with pytest.raises(InvalidInput, match="sold out"):
+        checking_backend.localkv().typed(list[Annotated[int, AfterValidator(refuse)]]).put("key", [1, 2])
+    assert checked == [1, 2]
 
 
 def test_a_value_of_another_type_or_one_that_would_change_is_refused(checking_backend):
