@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import json
 from collections.abc import Iterator
 from typing import Any, Never, TypeVar
@@ -25,7 +26,9 @@ def decode(id: int, raw: bytes, adapter: TypeAdapter[T]) -> T:
         return read(raw, adapter)
     except ValidationError as error:
         raise UndecodablePayload(
-            f"message {id}: the stored payload cannot be decoded: {problems(error)}", id=id, raw=_readable(raw)
+            f"message {id}: the stored payload cannot be decoded: {why_undecodable(raw, error)}",
+            id=id,
+            raw=_readable(raw),
         ) from as_cause(error)
 
 
@@ -46,7 +49,9 @@ def decode_json(id: int, raw: bytes) -> JsonValue:
         value: JsonValue = _decode_json(as_text(id, raw))
     except (ValueError, RecursionError) as error:
         raise UndecodablePayload(
-            f"message {id}: the stored payload cannot be decoded: {error}", id=id, raw=_readable(raw)
+            f"message {id}: the stored payload cannot be decoded: {why_undecodable(raw, error)}",
+            id=id,
+            raw=_readable(raw),
         ) from error
     return value
 
@@ -57,6 +62,13 @@ def as_text(id: int, raw: bytes) -> str:
         return raw.decode()
     except UnicodeDecodeError as error:
         raise UndecodablePayload(f"message {id}: the stored payload is not UTF-8: {error}", id=id, raw=raw) from error
+
+
+def why_undecodable(raw: bytes, error: Exception) -> str:
+    """Describe the error of stored JSON. The parsers do not name a byte order mark, and editors do not show it."""
+    if raw.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "expected JSON, found a byte order mark. Store the text as UTF-8 without the mark"
+    return problems(error) if isinstance(error, ValidationError) else str(error)
 
 
 def problems(error: ValidationError) -> str:

@@ -12,6 +12,7 @@ import pytest
 from pydantic import AfterValidator, BaseModel, PositiveInt, TypeAdapter, create_model
 
 from qstore import InvalidInput, InvalidType, PayloadTooLarge, QstoreError, UndecodablePayload, UndecodableValue
+from qstore.serialization import decode, decode_json
 from tests.contract.formats import each_format, only_v2
 
 
@@ -100,6 +101,22 @@ def test_a_stored_value_that_does_not_fit_raises_and_stays(backend):
         assert (raised.value.key, raised.value.raw) == ("ada", b"\xffsecret")
         assert "secret" not in str(raised.value)
     assert kv.get("cart:ada") == b"\xffsecret"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_the_error_names_the_byte_order_mark_of_a_value(backend, encoding):
+    kv = backend.localkv()
+    kv.put("key", "\ufeff{}".encode(encoding))
+    with pytest.raises(UndecodableValue, match="byte order mark"):
+        kv.typed(Cart).get("key")
+
+
+def test_the_error_names_the_byte_order_mark_of_a_payload():
+    raw = "\ufeff{}".encode()
+    with pytest.raises(UndecodablePayload, match="byte order mark"):
+        decode(1, raw, TypeAdapter(Cart))
+    with pytest.raises(UndecodablePayload, match="byte order mark"):
+        decode_json(1, raw)
 
 
 def test_an_error_names_only_the_first_problems_and_escapes_them(backend):
