@@ -1,6 +1,7 @@
 """Arguments are checked at `send`, stored as JSON, and built again for the call."""
 
 import math
+import traceback
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -208,3 +209,11 @@ def test_max_payload_allows_larger_arguments(app: Application) -> None:
     measure.send(app.engine, "x" * 200_000)
     tasks.worker(app.sessions).drain()
     assert app.calls == [200_000]
+
+
+@no_statements
+def test_the_error_of_an_argument_names_only_the_first_problems(app: Application) -> None:
+    task = task_of(app, list[int])
+    with pytest.raises(InvalidInput, match="and 995 more") as raised:
+        task.send(app.engine, ["wrong"] * 1000)
+    assert len("".join(traceback.format_exception(raised.value))) < 20_000
