@@ -56,17 +56,6 @@ def locked(connection: Connection, naming: Naming) -> Iterator[None]:
             connection.execute(_UNLOCK, {"schema": naming.schema})
 
 
-@contextmanager
-def keeping_isolation(connection: Connection) -> Iterator[None]:
-    """Restore the isolation level of the session. For an engine with AUTOCOMMIT, SQLAlchemy restores only that mode."""
-    level = connection.get_isolation_level()
-    try:
-        yield
-    finally:
-        if not connection.invalidated:
-            connection.execution_options(isolation_level=level)
-
-
 def check_stores(connection: Connection, naming: Naming, stores: Iterable[str]) -> None:
     """Raise BackendUnsupported if the server, or a table that exists, does not suit the stores."""
     server_of(connection)

@@ -1,0 +1,87 @@
+"""A pooled connection keeps the isolation level that a listener of the application has set."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from sqlalchemy import URL, Engine, MetaData, create_engine, event
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import sessionmaker
+
+import qstore
+from qstore import migrate
+from tests.support.databases import async_url, empty_database
+from tests.support.situations import disposed
+
+metadata = MetaData()
+tasks = qstore.Tasks(metadata)
+
+
+@tasks.task
+def confirm() -> None: ...
+
+
+SERVERS = [pytest.param("postgresql", marks=pytest.mark.postgresql), pytest.param("mysql", marks=pytest.mark.mysql)]
+
+
+@pytest.fixture(params=SERVERS)
+def url(request: pytest.FixtureRequest) -> Iterator[URL]:
+    """A database with the stores, whose default is REPEATABLE READ."""
+    with empty_database(request.param, Path()) as engine:
+        metadata.create_all(engine)
+        if engine.name == "postgresql":
+            with engine.begin() as connection:
+                setting = "default_transaction_isolation = 'repeatable read'"
+                connection.exec_driver_sql(f"ALTER DATABASE {engine.url.database} SET {setting}")
+        yield engine.url
+
+
+def with_listener(engine: Engine, level: str) -> Engine:
+    @event.listens_for(engine, "connect")
+    def set_level(connection, _record) -> None:
+        engine.dialect.set_isolation_level(connection, level)
+
+    return engine
+
+
+def level_of(engine: Engine) -> str:
+    with engine.connect() as connection:
+        return connection.get_isolation_level()
+
+
+def test_after_a_send_a_worker_starts(url: URL) -> None:
+    with disposed(with_listener(create_engine(url), "READ COMMITTED")) as engine:
+        assert level_of(engine) == "READ COMMITTED"
+        confirm.send(engine)
+        assert level_of(engine) == "READ COMMITTED"
+        assert tasks.worker(sessionmaker(engine)).drain() == 1
+
+
+def test_an_async_send_is_read_committed_and_keeps_the_level(url: URL) -> None:
+    pytest.importorskip("asyncpg" if url.get_backend_name() == "postgresql" else "asyncmy")
+    engine = create_async_engine(async_url(url), isolation_level="REPEATABLE READ")
+    with_listener(engine.sync_engine, "SERIALIZABLE")
+    committed = []
+    event.listen(engine.sync_engine, "commit", lambda connection: committed.append(connection.get_isolation_level()))
+
+    async def send() -> str:
+        try:
+            async with engine.connect():  # SQLAlchemy learns the default level
+                pass
+            await confirm.send(engine)
+            async with engine.connect() as connection:
+                return await connection.get_isolation_level()
+        finally:
+            await engine.dispose()
+
+    assert asyncio.run(send()) == "SERIALIZABLE"
+    assert committed == ["READ COMMITTED"]
+
+
+def test_a_migration_keeps_the_level(url: URL) -> None:
+    with disposed(with_listener(create_engine(url), "SERIALIZABLE")) as engine:
+        migrate.repair(engine, naming=tasks.stores.naming)
+        assert level_of(engine) == "SERIALIZABLE"
