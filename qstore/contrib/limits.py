@@ -12,7 +12,17 @@ from typing_extensions import override
 from qstore.backends.database.errors import ERRORS
 from qstore.contrib.keyspace import Keyspace
 from qstore.contrib.windows import MovingWindow, SlidingWindow
-from qstore.errors import QstoreError
+from qstore.errors import InvalidInput, QstoreError
+
+_BEFORE_URL = "qstore+"
+
+_DIALECTS = {
+    ("sqlite",): ("pysqlite", "aiosqlite", "turso", "pysqlcipher"),
+    ("postgresql", "postgres"): ("psycopg", "psycopg2", "asyncpg", "pg8000", "psycopg2cffi"),
+    ("mysql", "mariadb"): ("pymysql", "mysqldb", "asyncmy", "aiomysql", "mysqlconnector", "mariadbconnector"),
+}
+"""The names of each dialect, with its drivers. Some are listed only so that qstore refuses them: for an unknown scheme,
+the error of `limits` shows the URI with its password."""
 
 # The keys of `limits` end with a unit of time, so no key of a fixed window ends like these.
 _MOVING = "/moving"
@@ -22,15 +32,36 @@ _FIRST_BACKOFF = 0.005
 _LONGEST_BACKOFF = 0.5
 
 
-class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
-    """Counts in fixed windows, moving windows and sliding windows. The options are those of `Keyspace`."""
+def _schemes() -> list[str]:
+    schemes = ["qstore"]
+    for dialects, drivers in _DIALECTS.items():
+        for dialect in dialects:
+            schemes.append(f"{_BEFORE_URL}{dialect}")
+            schemes.extend(f"{_BEFORE_URL}{dialect}+{driver}" for driver in drivers)
+    return schemes
 
-    STORAGE_SCHEME = ["qstore"]  # noqa: RUF012  the base class declares it so
+
+class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
+    """Counts in fixed windows, moving windows and sliding windows. The options are those of `Keyspace`.
+
+    The URI is `qstore://` with the option `url` or `localkv`, or else `qstore+` followed by the URL of the database.
+    """
+
+    STORAGE_SCHEME = _schemes()
 
     def __init__(
         self, uri: str | None = None, wrap_exceptions: bool = False, prefix: str = "limits:", **options: Any
     ) -> None:
         super().__init__(uri, wrap_exceptions)
+        if uri is not None and uri.lower().startswith(_BEFORE_URL):
+            for name in ("url", "localkv"):
+                if options.get(name) is not None:
+                    raise InvalidInput(
+                        name,
+                        f"expected the database in the URI or in the option {name}, found both. Remove the option, or"
+                        " use the URI qstore://",
+                    )
+            options["url"] = uri[len(_BEFORE_URL) :]
         self._keys = Keyspace(prefix=prefix, **options)
 
     @property

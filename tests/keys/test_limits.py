@@ -15,9 +15,9 @@ from limits import parse
 from limits.errors import StorageError
 from limits.storage import storage_from_string
 from limits.strategies import STRATEGIES
-from sqlalchemy import inspect
+from sqlalchemy import inspect, make_url
 
-from qstore import FormatError, LocalKvRepository
+from qstore import BackendUnsupported, FormatError, InvalidInput, LocalKvRepository
 from qstore.contrib.limits import QstoreStorage
 from tests.support.marks import MYSQL, POSTGRESQL
 
@@ -182,3 +182,36 @@ def test_errors_are_wrapped_on_request(tmp_path, strategy, wrap_exceptions, erro
     for method in (limiter.hit, limiter.test, limiter.get_window_stats, limiter.clear):
         with pytest.raises(error):
             method(parse("1/hour"))
+
+
+SCHEMES = {
+    "sqlite": ["sqlite", "sqlite+pysqlite", "sqlite+aiosqlite", "SQLite"],
+    "postgresql": ["postgresql", "postgres", "postgresql+psycopg", "postgresql+psycopg2", "postgresql+asyncpg"],
+    "mysql": ["mysql", "mysql+pymysql", "mysql+mysqldb", "mysql+asyncmy", "mysql+aiomysql"],
+}
+
+
+def test_the_uri_can_name_the_database(kv_url, kv):
+    schemes = SCHEMES[make_url(kv_url).get_backend_name()]
+    address = kv_url.partition("://")[2]
+    for scheme in schemes:
+        storage_from_string(f"qstore+{scheme}://{address}", prefix="own:").incr("hits", 3600)
+    assert int(kv.get("own:hits")) == len(schemes)
+
+
+@pytest.mark.parametrize(
+    ("uri", "options", "error", "message"),
+    [
+        ("qstore+postgresql://ada:secret@db/shop", {"url": "mysql://ada:secret@db/shop"}, InvalidInput, "found both"),
+        ("qstore+mariadb://ada:secret@db/shop", {"localkv": object()}, InvalidInput, "option localkv, found both"),
+        ("qstore+postgresql+pg8000://ada:secret@db/shop", {}, BackendUnsupported, "found pg8000"),
+        ("qstore+mysql+mysqlconnector://ada:secret@db/shop", {}, BackendUnsupported, "found mysqlconnector"),
+        ("qstore+postgres://ada:top@secret@db/shop", {}, InvalidInput, "write %40"),
+        ("qstore+postgresql:/ada:secret@db/shop", {}, InvalidInput, "another form"),
+        ("qstore://ada:secret@db/shop", {}, InvalidInput, "found neither"),
+    ],
+)
+def test_a_wrong_uri_is_refused_without_its_password(uri, options, error, message):
+    with pytest.raises(error, match=message) as raised:
+        storage_from_string(uri, **options)
+    assert "secret" not in str(raised.value)
