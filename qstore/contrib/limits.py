@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import random
+import threading
 import time
-from typing import Any
+from typing import Any, Literal
+from weakref import WeakValueDictionary
 
 from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 from typing_extensions import override
@@ -28,8 +29,8 @@ the error of `limits` shows the URI with its password."""
 _MOVING = "/moving"
 _SLIDING = "/sliding"
 
-_FIRST_BACKOFF = 0.005
-_LONGEST_BACKOFF = 0.5
+_WindowType = type[MovingWindow | SlidingWindow]
+_Outcome = Literal["counted", "refused", "conflict"]
 
 
 def _schemes() -> list[str]:
@@ -63,6 +64,7 @@ class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
                     )
             options["url"] = uri[len(_BEFORE_URL) :]
         self._keys = Keyspace(prefix=prefix, **options)
+        self._retry_locks: WeakValueDictionary[str, threading.Lock] = WeakValueDictionary()
 
     @property
     @override
@@ -125,21 +127,24 @@ class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         # Before version 5.2, `limits` also clears a sliding window with this method.
         self._keys.kv.delete_many(map(self._keys.key, [key, key + _MOVING, key + _SLIDING]))
 
-    def _hit(self, kind: type[MovingWindow | SlidingWindow], key: str, limit: int, expiry: int, amount: int) -> bool:
+    def _hit(self, window_type: _WindowType, key: str, limit: int, expiry: int, amount: int) -> bool:
         """Count a hit if the limit allows it. A refused hit writes nothing."""
         if amount <= 0:
             return True
-        kv = self._keys.kv
+        outcome = self._try_hit(window_type, key, limit, expiry, amount)
+        if outcome == "conflict":
+            # Retry one thread at a time. Otherwise, each hit of a burst would make all other hits start again.
+            with self._retry_locks.setdefault(key, threading.Lock()):
+                while outcome == "conflict":
+                    outcome = self._try_hit(window_type, key, limit, expiry, amount)
+        return outcome == "counted"
+
+    def _try_hit(self, window_type: _WindowType, key: str, limit: int, expiry: int, amount: int) -> _Outcome:
         stored_key = self._keys.key(key)
-        backoff = _FIRST_BACKOFF
-        while True:
-            value = kv.get(stored_key)
-            window = kind(value, expiry, time.time())
-            if window.count + amount > limit:
-                return False
-            is_counted = kv.compare_and_set(stored_key, value, window.value_with_hit(amount, limit), ttl=window.ttl)
-            if is_counted:
-                return True
-            # Another hit was first. Without a backoff, a burst on one key would spend its time on conflicts.
-            time.sleep(random.uniform(0, backoff))  # noqa: S311  not for cryptography
-            backoff = min(2 * backoff, _LONGEST_BACKOFF)
+        old = self._keys.kv.get(stored_key)
+        window = window_type(old, expiry, time.time())
+        if window.count + amount > limit:
+            return "refused"
+        new = window.value_with_hit(amount, limit)
+        is_written = self._keys.kv.compare_and_set(stored_key, old, new, ttl=window.ttl)
+        return "counted" if is_written else "conflict"

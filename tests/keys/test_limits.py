@@ -1,5 +1,6 @@
 """The storage for `limits`."""
 
+import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -30,7 +31,7 @@ each_strategy = pytest.mark.parametrize("strategy", [FIXED, MOVING, SLIDING])
 @pytest.fixture
 def clocked_kv(tmp_path, clock, monkeypatch):
     """A localkv that shares the fixture `clock` with the storage and the strategies."""
-    manual_time = SimpleNamespace(time=clock, sleep=time.sleep)
+    manual_time = SimpleNamespace(time=clock)
     monkeypatch.setattr("qstore.contrib.limits.time", manual_time)
     monkeypatch.setattr("limits.strategies.time", manual_time)
     with LocalKvRepository.open(tmp_path, clock=clock, durability="normal") as kv:
@@ -89,6 +90,23 @@ def test_a_hit_is_decided_again_if_another_hit_was_first(kv, monkeypatch, strate
         monkeypatch.setattr(kv, "compare_and_set", after_another_hit)
         assert limiter.hit(limit) == is_admitted
     assert limiter.get_window_stats(limit).remaining == 0
+
+
+def test_the_hits_of_a_burst_need_few_retries(clocked_kv, monkeypatch):
+    limiter, limit = limiter_on(clocked_kv, MOVING), parse("100/hour")
+    compare_and_set, writes, all_have_read = clocked_kv.compare_and_set, [], threading.Barrier(20)
+
+    def slow_write(*args, **kwargs):
+        writes.append(args)
+        if len(writes) <= 20:
+            all_have_read.wait()
+        time.sleep(0.002)  # lets the other threads read meanwhile
+        return compare_and_set(*args, **kwargs)
+
+    monkeypatch.setattr(clocked_kv, "compare_and_set", slow_write)
+    with ThreadPoolExecutor(20) as threads:
+        assert all(threads.map(limiter.hit, [limit] * 20))
+    assert len(writes) < 60
 
 
 def test_a_hit_leaves_a_moving_window_after_its_length(clocked_kv, clock):
