@@ -99,6 +99,7 @@ class AsyncLocalKvRepository(AsyncRepository):
         """As `LocalKvRepository.lock`, for `async with`. This method is not awaited."""
         return AsyncLock(self, name, ttl, wait)
 
+    _renew = awaited(LocalKvRepository._renew)
     _next_part = awaited(LocalKvRepository._next_part)
 
     async def _walk(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:

@@ -78,6 +78,12 @@ class LocalKvOperations(Protocol):
     ) -> bool:
         """Overwrite a key if it is live and has this value. Returns whether it was overwritten."""
 
+    def renew(self, tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int) -> bool:
+        """Set the expiry of a key if it is live and has this value. Returns whether it had the value.
+
+        If another transaction has locked the row, this fails soon, so that the connection can renew other keys.
+        """
+
     def put_if_version(
         self, tx: Transaction, key: str, value: bytes, ttl: int | None, expected: str, until: int | None
     ) -> bool:

@@ -11,7 +11,8 @@ import random
 import socket
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
 from secrets import token_hex
 from typing import Any
 
@@ -19,7 +20,8 @@ from qstore.backends.database.errors import in_one_line, is_disconnect
 from qstore.common.validation import Seconds, check_text, seconds
 from qstore.errors import InvalidInput, LockLost, LockTimeout, QstoreError, StoreBusy
 from qstore.localkv.arguments import LONGEST_KEY, OWN_PREFIX
-from qstore.repository.connections import joins_transaction, owns_connections, with_dedicated_pool
+from qstore.repository.connections import joins_transaction
+from qstore.repository.shared_pools import PoolShare
 
 LOCK_PREFIX = f"{OWN_PREFIX}lock:"
 LONGEST_NAME = LONGEST_KEY - len(LOCK_PREFIX)
@@ -29,19 +31,24 @@ LONGEST_PAUSE = 0.2
 
 log = logging.getLogger("qstore.lock")
 
+LockObserver = Callable[[str], Callable[[], None] | None]
+"""A function that gets the name of a lock that was just taken. It can return a function to call at the lock's end."""
+
+lock_observer: ContextVar[LockObserver | None] = ContextVar("qstore_lock_observer", default=None)
+
 
 class Hold:
     """One ownership of a lock, from the attempt to take it until its release."""
 
-    def __init__(self, name: str, ttl: float, localkv: Any, *, has_own_pool: bool) -> None:
+    def __init__(self, name: str, ttl: float, localkv: Any) -> None:
         self._name = name
         self._ttl = ttl
         self._valid_until = -math.inf
         self._error: Exception | None = None
         self.value = json.dumps({"token": token_hex(16), "host": socket.gethostname(), "pid": os.getpid()}).encode()
-        self.has_own_pool = has_own_pool
-        self.kv = with_dedicated_pool(localkv) if self.has_own_pool else localkv
+        self.connections = PoolShare(localkv)
         """For renewals and the release, which must not wait for the application's connections."""
+        self._tell_observer: Callable[[], None] | None = None
         self.released = threading.Event()
         """Ends the thread that renews a sync lock."""
         self.renewals: asyncio.Task[None] | None = None
@@ -60,9 +67,22 @@ class Hold:
 
     def note_taken(self, sent_at: float) -> None:
         """Begin the ownership. The `ttl` counts from the time at which the statement was sent."""
+        self.connections.begin()
         self._valid_until = sent_at + self._ttl
         if not self.is_valid:
             log.warning("taking the lock %r took longer than its ttl of %g s", self._name, self._ttl)
+
+    def show_to_observer(self) -> None:
+        """Tell the `lock_observer` of the caller, if there is one, that the caller has the lock."""
+        observer = lock_observer.get()
+        if observer is not None:
+            self._tell_observer = observer(self._name)
+
+    def note_released(self) -> None:
+        """End the renewals of a sync lock, and tell the observer."""
+        self.released.set()
+        if self._tell_observer is not None:
+            self._tell_observer()
 
     def note_renewal(self, sent_at: float, *, has_token: bool) -> None:
         """Extend or end the ownership. A lock that was lost stays lost."""
@@ -121,7 +141,7 @@ class BaseLock:
         return hold is not None and hold.is_valid
 
     def _new_hold(self) -> Hold:
-        return Hold(self._name, self._ttl, self._kv, has_own_pool=not owns_connections(self._kv))
+        return Hold(self._name, self._ttl, self._kv)
 
     def _pauses(self) -> Iterator[float]:
         """Yield the seconds to sleep before each attempt, until `wait` is over."""

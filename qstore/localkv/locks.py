@@ -20,6 +20,8 @@ class Lock(BaseLock):
     other, and any thread can release it. A forked child neither renews nor releases its parent's lock.
     """
 
+    _is_observed = True
+
     def acquire(self) -> bool:
         """Take the lock, and renew it until `release`. Returns False if it was not free within `wait`."""
         for pause in self._pauses():
@@ -73,6 +75,8 @@ class Lock(BaseLock):
             if not hold.is_valid:
                 self._end(hold)
                 return False
+            if self._is_observed:
+                hold.show_to_observer()
             threading.Thread(target=self._renew, args=(hold,), name="qstore lock", daemon=True).start()
         except QstoreError:  # nothing was written
             self._end_reservation(hold)
@@ -84,9 +88,10 @@ class Lock(BaseLock):
 
     def _renew(self, hold: Hold) -> None:
         while not hold.released.wait(hold.until_renewal()) and hold.is_valid:
-            sent_at = time.monotonic()
             try:
-                has_token = hold.kv.put(self._key, hold.value, ttl=self._ttl, if_value=hold.value)
+                with hold.connections.turn() as kv:
+                    sent_at = time.monotonic()
+                    has_token = kv._renew(self._key, hold.value, self._ttl)
             except Exception as error:  # noqa: BLE001  it becomes the cause of LockLost
                 hold.note_failed_renewal(error)
             else:
@@ -95,16 +100,14 @@ class Lock(BaseLock):
     def _end(self, hold: Hold) -> bool:
         """Delete the key if it has the token. Returns whether the lock was held until now."""
         was_valid = hold.is_valid
-        hold.released.set()
+        hold.note_released()
         self._end_reservation(hold)
         try:
-            had_token: bool = hold.kv.delete(self._key, if_value=hold.value)
+            with hold.connections.turn(is_last=True) as kv:
+                had_token: bool = kv.delete(self._key, if_value=hold.value)
         except Exception as error:  # noqa: BLE001  the owner's work is done, and the key expires
             hold.note_failed_release(error)
             return was_valid
-        finally:
-            if hold.has_own_pool:
-                hold.kv.close()
         return was_valid and had_token
 
 
@@ -167,6 +170,7 @@ class AsyncLock(BaseLock):
             await finish_if_cancelled(self._end(hold))
             return False
         hold.renewals = asyncio.create_task(self._renew(hold), name="qstore lock")
+        hold.show_to_observer()
         return True
 
     async def _renew(self, hold: Hold) -> None:
@@ -174,10 +178,10 @@ class AsyncLock(BaseLock):
             await asyncio.sleep(hold.until_renewal())
             if not hold.is_valid:
                 return
-            sent_at = time.monotonic()
             try:
-                renewal = hold.kv.put(self._key, hold.value, ttl=self._ttl, if_value=hold.value)
-                has_token = await finish_if_cancelled(renewal)
+                async with hold.connections.async_turn() as kv:
+                    sent_at = time.monotonic()
+                    has_token = await finish_if_cancelled(kv._renew(self._key, hold.value, self._ttl))
             except Exception as error:  # noqa: BLE001  it becomes the cause of LockLost
                 hold.note_failed_renewal(error)
             else:
@@ -185,16 +189,15 @@ class AsyncLock(BaseLock):
 
     async def _end(self, hold: Hold) -> bool:
         was_valid = hold.is_valid
+        hold.note_released()
         self._end_reservation(hold)
         if hold.renewals is not None:
             hold.renewals.cancel()
             await asyncio.wait([hold.renewals])
         try:
-            had_token: bool = await hold.kv.delete(self._key, if_value=hold.value)
+            async with hold.connections.async_turn(is_last=True) as kv:
+                had_token: bool = await kv.delete(self._key, if_value=hold.value)
         except Exception as error:  # noqa: BLE001  the owner's work is done, and the key expires
             hold.note_failed_release(error)
             return was_valid
-        finally:
-            if hold.has_own_pool:
-                await hold.kv.close()
         return was_valid and had_token

@@ -42,11 +42,13 @@ def joins_transaction(repository: Repository[Any] | AsyncRepository) -> bool:
     return _sync_of(repository)._database.is_callers
 
 
-def owns_connections(repository: Repository[Any] | AsyncRepository) -> bool:
-    """Whether a repository has a pool that the application does not use, as after `open`."""
+def needs_dedicated_pool(repository: Repository[Any] | AsyncRepository) -> bool:
+    """Whether the operations of a repository can have to wait for connections that the application uses."""
     if isinstance(repository, AsyncRepository):
-        return repository._close is not None
-    return repository._engine is not None
+        owns_engine = repository._close is not None
+    else:
+        owns_engine = repository._engine is not None
+    return not owns_engine and not _is_opened_file(engine_behind(repository))
 
 
 def engine_behind(repository: Repository[Any] | AsyncRepository) -> Engine:
@@ -66,21 +68,23 @@ def with_dedicated_pool(repository: AnyRepository, *, shared_with: AnyRepository
     copies for the same engine, pass an earlier copy as `shared_with`. With aiosqlite, each operation is one round trip
     to a thread of the driver.
     """
-    sync = copy(_sync_of(repository))
-    engine = sync._database.engine
-    context = sync._database.context
-    sync._stays_open = opened_path(engine) is not None or on_turso(engine.url)
-    if not sync._stays_open:
-        engine = backend_of(engine).with_dedicated_pool(engine) if shared_with is None else engine_behind(shared_with)
-    sync._operations = sync._modules[engine.name]
-    if not isinstance(repository, AsyncRepository):
-        sync._database = engine_database(engine, context)
-        sync._engine = None if sync._stays_open else engine
-        return cast(AnyRepository, sync)
-    database = async_engine_database(engine, context)
-    if engine.driver == "aiosqlite" and not sync._stays_open:
-        database = AsyncDriverDatabase(AiosqliteThreadDatabase(engine, database.context))
-    sync._database = database
+    engine = engine_behind(repository)
+    if _is_opened_file(engine):
+        copied = on_engine(repository, engine)
+        _sync_of(copied)._stays_open = True
+        return copied
+    if shared_with is None:
+        backend = backend_of(engine)
+        engine = backend.on_dedicated_pool(engine, backend.new_dedicated_pool(engine))
+    else:
+        engine = engine_behind(shared_with)
+    copied = on_engine(repository, engine)
+    if not isinstance(copied, AsyncRepository):
+        _sync_of(copied)._engine = engine
+        return copied
+    if engine.driver == "aiosqlite":
+        copied._sync._database = AsyncDriverDatabase(AiosqliteThreadDatabase(engine, copied._sync._database.context))
+    database: Any = copied._sync._database
     pool = engine.pool
 
     async def close() -> None:
@@ -88,10 +92,30 @@ def with_dedicated_pool(repository: AnyRepository, *, shared_with: AnyRepository
         await greenlet_spawn(database.dispose)
         await greenlet_spawn(pool.dispose)  # closing a repository that shares the pool can have replaced it
 
+    copied._close = close
+    return copied
+
+
+def on_engine(repository: AnyRepository, engine: Engine) -> AnyRepository:
+    """Return a copy of a repository on an engine that only qstore uses. Closing the copy closes no connection."""
+    sync = copy(_sync_of(repository))
+    context = sync._database.context
+    sync._operations = sync._modules[engine.name]
+    sync._engine = None
+    sync._stays_open = False
+    if not isinstance(repository, AsyncRepository):
+        sync._database = engine_database(engine, context)
+        return cast(AnyRepository, sync)
+    sync._database = async_engine_database(engine, context)
     twin = copy(repository)
     twin._sync = sync
-    twin._close = close
+    twin._close = None
     return cast(AnyRepository, twin)
+
+
+def _is_opened_file(engine: Engine) -> bool:
+    """Whether qstore manages the connections to the engine's file, so that a second pool would be of no use."""
+    return opened_path(engine) is not None or on_turso(engine.url)
 
 
 def on_connection(repository: Repository[Any] | AsyncRepository, connection: Connection) -> Any:

@@ -8,7 +8,7 @@ from contextlib import closing
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import URL, Connection, Engine, create_engine, event
+from sqlalchemy import URL, Connection, Engine, Pool, create_engine, event
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import reset_none
 
@@ -35,14 +35,14 @@ _PREPARED = "qstore_mysql_prepared"
 _ANSWERED_AT = "qstore_answered_at"
 
 
-def create(url: URL, *, read_only: bool, for_store: bool = False) -> Engine:
+def create(url: URL, *, read_only: bool, for_store: bool = False, **pool: Any) -> Engine:
     """Create an engine. It connects when it is first used.
 
     `for_store`: only qstore uses the engine. Its sessions are then READ COMMITTED and in AUTOCOMMIT, which saves
     round trips.
     """
     check_database(url.database, without_passwords(url))
-    engine = create_engine(_with_driver(url, SYNC_DRIVERS), **_arguments(for_store=for_store))
+    engine = create_engine(_with_driver(url, SYNC_DRIVERS), **_arguments(for_store=for_store), **pool)
     _prepare(engine, read_only=read_only)
     return engine
 
@@ -58,8 +58,8 @@ def create_async(url: URL, *, read_only: bool, for_store: bool = False) -> Async
     return engine
 
 
-def with_prepared_pool(engine: Engine) -> Engine:
-    """Return an engine with a new pool that only qstore uses. Its sessions keep qstore's settings.
+def new_prepared_pool(engine: Engine) -> Pool:
+    """Return a new pool that only qstore uses. Its sessions keep qstore's settings.
 
     That saves three round trips in each write, and four more if `execution_options` has set the isolation level.
     """
@@ -74,6 +74,11 @@ def with_prepared_pool(engine: Engine) -> Engine:
             cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
         connection.commit()  # a listener of the application can have begun a transaction at the earlier level
 
+    return pool
+
+
+def on_prepared_pool(engine: Engine, pool: Pool) -> Engine:
+    """Return an engine with the same settings on a pool from `new_prepared_pool`."""
     options = {**engine.get_execution_options(), _PREPARED: True}
     if "isolation_level" in options:
         del options["isolation_level"]
@@ -91,7 +96,7 @@ def with_polling_pool(engine: Engine) -> Engine:
     SQLAlchemy would set and reset that level at each use, each time with a COMMIT.
     """
     pool = engine.pool.recreate()
-    pool._reset_on_return = reset_none  # as in `with_prepared_pool`
+    pool._reset_on_return = reset_none  # as in `new_prepared_pool`
     options = dict(engine.get_execution_options())
     if options.get("isolation_level") != "READ COMMITTED":
         return with_pool(engine, pool)

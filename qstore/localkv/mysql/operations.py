@@ -21,7 +21,7 @@ from qstore.common.clock import milliseconds
 from qstore.common.validation import HIGHEST_INTEGER, check_text
 from qstore.errors import StoreBusy, short_repr
 from qstore.formats import LOCALKV
-from qstore.localkv.interface import NO_END, NUMBER, Entry, Items, first_after, not_a_number_error
+from qstore.localkv.interface import NO_END, NUMBER, Entry, Items, OtherFormat, first_after, not_a_number_error
 from qstore.localkv.mysql import statements
 from qstore.localkv.sweep import units_to_sweep
 
@@ -149,6 +149,22 @@ def put_if_value(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int 
     if not stored.has_value(expected):
         return False
     _overwrite(tx, is_v2, key, value, _expiry(stored.now, ttl))
+    return True
+
+
+def renew(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int) -> bool:
+    """Set the expiry of a key if it is live and has this value. StoreBusy if its row is locked."""
+    row = tx.row(statements.GET_UNLESS_LOCKED, key=key)
+    if row is None:
+        if exists(tx, key):
+            raise StoreBusy(f"another transaction has locked the key {short_repr(key)}. Nothing was changed")
+        return False
+    stored = _Stored.of(row)
+    if not stored.has_value(value):
+        return False
+    if is_v2 != (stored.version is not None):
+        raise OtherFormat
+    tx.change(statements.TOUCH[is_v2], key=key, expires_at=_expiry(stored.now, ttl), version=uuid4().hex)
     return True
 
 

@@ -28,6 +28,8 @@ GET_VALUE = Statement(f"SELECT CASE WHEN {_IS_LIVE} THEN value END FROM {{kv}} A
 
 GET_LOCKED = Statement(f"{GET.text} FOR UPDATE")
 
+GET_UNLESS_LOCKED = Statement(f"{GET_LOCKED.text} SKIP LOCKED")
+
 EXISTS = Statement(f"SELECT {_IS_LIVE} FROM {{kv}} AS e WHERE e.key = :key")
 
 GET_MANY = Statement(f"SELECT e.key, value FROM {_LISTED} WHERE {_IS_LIVE}")

@@ -1,0 +1,156 @@
+"""A small pool beside an application's engine, for short writes that must not wait for the application's connections.
+
+The locks of an engine share it for their renewals and releases, so the number of connections does not grow with them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+from sqlalchemy import Engine, QueuePool, event
+from sqlalchemy.util import greenlet_spawn
+
+from qstore.backends.backend import backend_of
+from qstore.backends.database.cancellation import finish_if_cancelled
+from qstore.repository.base import AsyncRepository, Repository
+from qstore.repository.connections import engine_behind, needs_dedicated_pool, on_engine
+
+MOST_CONNECTIONS = 3
+
+_Scope = tuple[int, asyncio.AbstractEventLoop | None]
+"""The process and the event loop in which the connections of a pool work."""
+
+_pools: WeakKeyDictionary[Engine, dict[_Scope, _SharedPool]] = WeakKeyDictionary()
+
+
+class _SharedPool:
+    """The connections that the users of one engine share in one scope."""
+
+    def __init__(self, engine: Engine, scope: _Scope, siblings: dict[_Scope, _SharedPool]) -> None:
+        self._scope = scope
+        self._siblings = siblings
+        backend = backend_of(engine)
+        self.pool = backend.new_dedicated_pool(engine)
+        self._engines = WeakKeyDictionary[Engine, Engine]()
+        self.users = WeakSet[object]()
+        size = MOST_CONNECTIONS
+        if isinstance(self.pool, QueuePool):
+            size = min(self.pool.size() or size, size)
+        self.turns: Any = asyncio.Semaphore(size) if engine.dialect.is_async else threading.Semaphore(size)
+        """Limits the operations that run at a time. The pool itself has the size of the application's pool."""
+        # An async connection must end before its event loop, and a forked child must not inherit an open SQLite file.
+        self.stays_open = backend.can_disconnect and not engine.dialect.is_async
+        """Whether the connections wait for the next user, until the engine is disposed of."""
+
+    def engine_like(self, engine: Engine) -> Engine:
+        """Return an engine on this pool with the options of the application's engine, or of one of its copies."""
+        dedicated = self._engines.get(engine)
+        if dedicated is None:
+            dedicated = backend_of(engine).on_dedicated_pool(engine, self.pool)
+            dedicated.update_execution_options(qstore_opened=False)  # an opened store keeps idle connections for itself
+            self._engines[engine] = dedicated
+        return dedicated
+
+    def leave(self, user: object) -> bool:
+        """Remove a user. Returns whether the connections have to be closed now."""
+        self.users.discard(user)
+        if self.users or self.stays_open:
+            return False
+        if self._siblings.get(self._scope) is self:
+            self._siblings.pop(self._scope, None)
+        return True
+
+
+class _Turn:
+    """One operation on a shared pool, which stays open until the operation ends."""
+
+    def __init__(self, repository: Repository[Any] | AsyncRepository, shared: _SharedPool | None) -> None:
+        engine = engine_behind(repository)
+        self.shared = shared or _pool_of(engine)
+        self.shared.users.add(self)
+        self.repository = on_engine(repository, self.shared.engine_like(engine))
+
+
+class PoolShare:
+    """Runs the operations of a repository on the shared pool of its engine. A store that qstore opened has its own."""
+
+    def __init__(self, repository: Repository[Any] | AsyncRepository) -> None:
+        self._repository = repository
+        self._needs_pool = needs_dedicated_pool(repository)
+        self._kept_open: _SharedPool | None = None
+
+    def begin(self) -> None:
+        """Keep the pool open until the last turn. This does not connect."""
+        if self._needs_pool:
+            self._kept_open = _pool_of(engine_behind(self._repository))
+            self._kept_open.users.add(self)
+
+    @contextmanager
+    def turn(self, *, is_last: bool = False) -> Iterator[Any]:
+        """Wait for a free connection, and yield the sync repository for one operation."""
+        if not self._needs_pool:
+            yield self._repository
+            return
+        turn = self._begin_turn(is_last=is_last)
+        try:
+            with turn.shared.turns:
+                yield turn.repository
+        finally:
+            must_close = turn.shared.leave(turn)
+            if must_close:
+                turn.shared.pool.dispose()
+
+    @asynccontextmanager
+    async def async_turn(self, *, is_last: bool = False) -> AsyncIterator[Any]:
+        """As `turn`, for an async repository."""
+        if not self._needs_pool:
+            yield self._repository
+            return
+        turn = self._begin_turn(is_last=is_last)
+        try:
+            async with turn.shared.turns:
+                yield turn.repository
+        finally:
+            must_close = turn.shared.leave(turn)
+            if must_close:
+                await finish_if_cancelled(greenlet_spawn(turn.shared.pool.dispose))
+
+    def _begin_turn(self, *, is_last: bool) -> _Turn:
+        turn = _Turn(self._repository, self._kept_open)
+        if is_last:
+            turn.shared.users.discard(self)
+        return turn
+
+
+def _pool_of(engine: Engine) -> _SharedPool:
+    engine = _original(engine)
+    pools = _pools.get(engine)
+    if pools is None:
+        pools = _pools.setdefault(engine, {})
+        if not engine.dialect.is_async and backend_of(engine).can_disconnect:
+            event.listen(engine, "engine_disposed", _close_with_engine)
+    scope = os.getpid(), asyncio.get_running_loop() if engine.dialect.is_async else None
+    return pools.get(scope) or pools.setdefault(scope, _SharedPool(engine, scope, pools))
+
+
+def _close_with_engine(engine: Engine) -> None:
+    """Close the pool of this process now, or with its last user. A forked child leaves its parent's pool alone."""
+    shared = _pools.get(_original(engine), {}).get((os.getpid(), None))
+    if shared is None:
+        return
+    shared.stays_open = False
+    must_close = shared.leave(engine)
+    if must_close:
+        shared.pool.dispose()
+
+
+def _original(engine: Engine) -> Engine:
+    """Return the engine of which `execution_options` has made a copy, for example for each request of a tenant."""
+    proxied = getattr(engine, "_proxied", None)  # private: a copy has no public way to its original
+    return engine if proxied is None else _original(proxied)
