@@ -19,10 +19,14 @@ def is_of_server(url: URL) -> bool:
     return url.get_backend_name() != "sqlite"
 
 
-def create(url: URL, *, read_only: bool, for_store: bool = False) -> Engine:
-    """Create an engine. `for_store`: only qstore uses it, so its sessions get settings that suit the stores."""
+def create(url: URL, *, read_only: bool, for_store: bool = False, pool_size: int | None = None) -> Engine:
+    """Create an engine. `for_store`: only qstore uses it, so its sessions get settings that suit the stores.
+
+    With `pool_size`, the engine opens at most so many connections, and keeps them all.
+    """
+    pool = {} if pool_size is None else {"pool_size": pool_size, "max_overflow": 0}
     create_engine = mysql.create if url.get_backend_name() in MYSQL else postgresql.create
-    return create_engine(url, read_only=read_only, for_store=for_store)
+    return create_engine(url, read_only=read_only, for_store=for_store, **pool)
 
 
 def create_async(url: URL, *, read_only: bool, for_store: bool = False) -> AsyncEngine:

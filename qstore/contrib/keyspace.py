@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterable
 from contextlib import suppress
 from hashlib import sha256
-from weakref import finalize
 
-from qstore.backends import servers
 from qstore.backends.sqlite.file import Durability
 from qstore.backends.urls import Target, of_store
-from qstore.common.validation import check_text
+from qstore.common.validation import check_int, check_text
+from qstore.contrib.shared_stores import POOL_SIZE, LazyStore, store_at
 from qstore.errors import InvalidInput, InvalidType
 from qstore.localkv import LocalKvRepository
 from qstore.localkv.arguments import OWN_PREFIX
@@ -32,6 +30,8 @@ class Keyspace:
         localkv: LocalKvRepository | None = None,
         pooled: bool = False,
         durability: Durability = "normal",
+        pool_size: int = POOL_SIZE,
+        hash_keys: bool = False,
     ) -> None:
         if (url is None) == (localkv is None):
             found = "neither" if url is None else "both"
@@ -47,30 +47,24 @@ class Keyspace:
             raise InvalidInput(
                 "prefix", f"expected one that does not begin with {OWN_PREFIX}, which qstore uses itself"
             )
-        self._url = url or ""
-        self._is_on_server = url is not None and servers.is_of_server(of_store(url, "localkv", "sqlite", pooled=pooled))
-        self._pooled = pooled
-        self._durability = durability
-        self._kv = localkv
-        self._opening = threading.Lock()
+        self._hashes_all = hash_keys
+        pool_size = check_int("pool_size", pool_size, at_least=1)
+        self._store: LocalKvRepository | LazyStore
+        if localkv is None:
+            self._store = store_at(of_store(url or "", "localkv", "sqlite", pooled=pooled), durability, pool_size)
+        else:
+            self._store = localkv
 
     @property
     def kv(self) -> LocalKvRepository:
-        """The repository. This creates no table on a server, where autogenerate would then leave the table out."""
-        if self._kv is not None:
-            return self._kv
-        with self._opening:
-            if self._kv is None:
-                self._kv = LocalKvRepository.open(
-                    self._url, create=not self._is_on_server, pooled=self._pooled, durability=self._durability
-                )
-                finalize(self, self._kv.close)  # the libraries never close a back end
-            return self._kv
+        """The repository, which the first use opens."""
+        return self._store.kv if isinstance(self._store, LazyStore) else self._store
 
     def key(self, key: object) -> str:
         """Return the stored key, which can also name a lock. A key that the localkv would refuse is hashed."""
         text = str(key)
-        if not text.startswith(_HASHED):  # otherwise a visitor could name the entry of another key
+        looks_hashed = text.startswith(_HASHED)  # as it is, it could name the entry of another key
+        if not self._hashes_all and not looks_hashed:
             with suppress(InvalidInput):
                 return check_text("key", self._prefix + text, at_most=LONGEST_NAME)
         return self._prefix + _HASHED + sha256(text.encode(errors="surrogatepass")).hexdigest()

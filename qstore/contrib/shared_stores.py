@@ -1,0 +1,71 @@
+"""Opens the localkv of a back end at its first use. On a server, the back ends of a process share it."""
+
+from __future__ import annotations
+
+import threading
+from weakref import WeakValueDictionary, finalize
+
+from sqlalchemy import URL
+
+from qstore.backends import servers
+from qstore.backends.sqlite.file import Durability
+from qstore.localkv import LocalKvRepository
+from qstore.repository.open_store import open_store
+
+POOL_SIZE = 5
+
+
+class LazyStore:
+    """A localkv that stays open for as long as a back end refers to this object. The libraries never close one."""
+
+    def __init__(self, url: URL, durability: Durability, pool_size: int) -> None:
+        self._url = url
+        self._durability = durability
+        self._pool_size = pool_size
+        self._kv: LocalKvRepository | None = None
+        self._opening = threading.Lock()
+        self._error: Exception | None = None
+
+    @property
+    def kv(self) -> LocalKvRepository:
+        """The repository. Callers that have waited for a failed attempt to open it get the error of that attempt."""
+        if self._kv is not None:
+            return self._kv
+        earlier_error = self._error
+        with self._opening:
+            if self._kv is not None:
+                return self._kv
+            if self._error is not None and self._error is not earlier_error:
+                raise self._error
+            try:
+                self._kv = self._open()
+            except Exception as error:
+                self._error = error
+                raise
+            self._error = None
+            return self._kv
+
+    def _open(self) -> LocalKvRepository:
+        if not servers.is_of_server(self._url):
+            kv = LocalKvRepository.open(self._url, durability=self._durability)
+            finalize(self, kv.close)
+            return kv
+        # This creates no table, because autogenerate would then leave the table out of the application's revision.
+        engine = open_store(
+            "localkv", self._url, create=False, durability=self._durability, fair=True, pool_size=self._pool_size
+        )
+        kv = LocalKvRepository(engine)  # as on an application's engine, locks get a few connections of their own
+        finalize(self, engine.dispose)
+        finalize(self, kv.close)
+        return kv
+
+
+_on_servers: WeakValueDictionary[tuple[URL, int], LazyStore] = WeakValueDictionary()
+
+
+def store_at(url: URL, durability: Durability, pool_size: int) -> LazyStore:
+    """Return the store for a URL from `of_store`. This does not connect."""
+    store = LazyStore(url, durability, pool_size)
+    if not servers.is_of_server(url):  # the stores on a file share its connections anyway
+        return store
+    return _on_servers.setdefault((url, pool_size), store)
