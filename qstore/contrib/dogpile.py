@@ -2,34 +2,55 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 from weakref import finalize
 
-from dogpile.cache.api import NO_VALUE, BytesBackend, CacheMutex, SerializedReturnType
+from dogpile.cache.api import NO_VALUE, BytesBackend, CacheMutex, CantDeserializeException, SerializedReturnType
 from typing_extensions import override
 
 from qstore.contrib.keyspace import Keyspace
+from qstore.contrib.pickles import OUTDATED, note_outdated
 from qstore.errors import LockLost, StoreBusy
 from qstore.localkv import LocalKvRepository, Lock
 from qstore.localkv.arguments import check_ttl
-from qstore.localkv.lock_state import LOCK_PREFIX, Hold, let_expire, log
+from qstore.localkv.lock_state import LOCK_PREFIX, let_expire, log
 
 _LOCK_TTL = 30
 
+_KEYSPACE_OPTIONS = ("url", "localkv", "pooled", "durability", "pool_size", "hash_keys")
+
+
+def _unpickle(value: bytes) -> Any:
+    try:
+        return pickle.loads(value)  # noqa: S301  as in dogpile's own back ends
+    except OUTDATED as error:
+        note_outdated(error)
+        raise CantDeserializeException from error
+
 
 class QstoreBackend(BytesBackend):
-    """Takes the arguments `ttl`, `url`, `localkv`, `prefix`, `pooled` and `durability`."""
+    """The back end `qstore` of dogpile.cache.
+
+    Its `arguments` are `url` or `localkv`, `ttl`, `distributed_lock`, `prefix`, `hash_keys`, `pool_size`, `pooled` and
+    `durability`.
+    """
+
+    deserializer = staticmethod(_unpickle)
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         # dogpile.cache requires that a back end ignores unknown arguments.
-        options = {name: arguments[name] for name in ("url", "localkv", "pooled", "durability") if name in arguments}
+        options = {name: arguments[name] for name in _KEYSPACE_OPTIONS if name in arguments}
         self._keys = Keyspace(prefix=arguments.get("prefix", "dogpile:"), **options)
         self._ttl = arguments.get("ttl") or None  # in the other back ends, 0 also means no expiry
         check_ttl(self._ttl)
+        self._has_distributed_lock = arguments.get("distributed_lock", True)
 
     @override
-    def get_mutex(self, key: str) -> CacheMutex:
+    def get_mutex(self, key: str) -> CacheMutex | None:
+        if not self._has_distributed_lock:
+            return None  # the region then locks within its process
         return _Mutex(self._keys.kv, self._keys.key(key))
 
     @override
@@ -58,12 +79,10 @@ class QstoreBackend(BytesBackend):
         self._keys.kv.delete_many(map(self._keys.key, keys))
 
 
-class _PooledLock(Lock):
-    """Uses only the pool of its localkv, because `get_or_create_multi` holds a lock for each missing key."""
+class _MutexLock(Lock):
+    """Protects only a cached value, so the rows that a task changes meanwhile are no reason for a warning."""
 
-    @override
-    def _new_hold(self) -> Hold:
-        return Hold(self._name, self._ttl, self._kv, has_own_pool=False)
+    _is_observed = False
 
 
 class _Mutex(CacheMutex):
@@ -78,7 +97,7 @@ class _Mutex(CacheMutex):
 
     @override
     def acquire(self, wait: bool = True) -> bool:
-        lock = _PooledLock(self._kv, self._name, _LOCK_TTL, wait=None if wait else 0)
+        lock = _MutexLock(self._kv, self._name, _LOCK_TTL, wait=None if wait else 0)
         try:
             is_acquired = lock.acquire()
         except StoreBusy:

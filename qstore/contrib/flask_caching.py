@@ -11,12 +11,21 @@ from flask_caching.backends.base import BaseCache
 from typing_extensions import override
 
 from qstore.contrib.keyspace import Keyspace
+from qstore.contrib.pickles import OUTDATED, note_outdated
+from qstore.errors import InvalidInput
 
 Timeout = int | timedelta | None
 
+DEFAULT_PREFIX = "flask_cache_"
+
 
 class QstoreCache(BaseCache):
-    """Reads `CACHE_QSTORE_URL` and `CACHE_KEY_PREFIX`. `CACHE_OPTIONS` takes `localkv`, `pooled` and `durability`."""
+    """A cache for Flask-Caching, and for libraries that take a cache of cachelib, such as Flask-Session.
+
+    It takes the options `url` or `localkv`, `prefix`, `hash_keys`, `pool_size`, `pooled` and `durability`. `key_prefix`
+    is cachelib's name for `prefix`, and means the default if it is empty. Flask-Caching passes `CACHE_QSTORE_URL` as
+    `url`, `CACHE_KEY_PREFIX` as `prefix`, and the others from `CACHE_OPTIONS`.
+    """
 
     serializer: BaseSerializer = RedisSerializer()
     """Pickles all values but integers, whose digits `increment` can change."""
@@ -25,27 +34,31 @@ class QstoreCache(BaseCache):
         self,
         default_timeout: int = 300,
         ignore_delete_many_errors: bool = False,
-        prefix: str = "flask_cache_",
+        prefix: str = DEFAULT_PREFIX,
+        *,
+        key_prefix: str | None = None,
         **options: Any,
     ) -> None:
         super().__init__(default_timeout, ignore_delete_many_errors)
-        self._keys = Keyspace(prefix=prefix, **options)
+        if key_prefix and prefix not in (DEFAULT_PREFIX, key_prefix):
+            raise InvalidInput("key_prefix", "expected only one of key_prefix and prefix, which mean the same")
+        self._keys = Keyspace(prefix=key_prefix or prefix, **options)
 
     @classmethod
     @override
     def factory(cls, app: Flask, config: dict[str, Any], args: list[Any], kwargs: dict[str, Any]) -> QstoreCache:
         options: dict[str, Any] = {"url": config.get("CACHE_QSTORE_URL")}
-        if config.get("CACHE_KEY_PREFIX"):
+        if config.get("CACHE_KEY_PREFIX") and not kwargs.get("key_prefix"):
             options["prefix"] = config["CACHE_KEY_PREFIX"]
         return cls(*args, **options | kwargs)
 
     @override
     def get(self, key: str) -> Any:
-        return self._load(self._keys.kv.get(self._keys.key(key)))
+        return self._load(key, self._keys.kv.get(self._keys.key(key)))
 
     @override
     def get_many(self, *keys: str) -> list[Any]:
-        return [self._load(value) for value in self._keys.values(keys)]
+        return [self._load(key, value) for key, value in zip(keys, self._keys.values(keys), strict=True)]
 
     @override
     def has(self, key: str) -> bool:
@@ -94,8 +107,15 @@ class QstoreCache(BaseCache):
             return False
         return self._keys.kv.put(self._keys.key(key), dumped, ttl=self._ttl(timeout), if_not_exists=if_not_exists)
 
-    def _load(self, value: bytes | None) -> Any:
-        return None if value is None else self.serializer.loads(value)
+    def _load(self, key: str, value: bytes | None) -> Any:
+        if value is None:
+            return None
+        try:
+            return self.serializer.loads(value)
+        except OUTDATED as error:
+            note_outdated(error)
+            self._keys.kv.delete(self._keys.key(key), if_value=value)  # or `cache_none` would take it for a None
+            return None
 
     def _ttl(self, timeout: Timeout) -> int | None:
         seconds = self._normalize_timeout(timeout)

@@ -103,4 +103,17 @@ def test_many_missing_values_do_not_open_a_connection_each(kv_url):
         event.listen(engine, "connect", lambda connection, _: connections.append(connection))
         region = make_region().configure("qstore", arguments={"localkv": LocalKvRepository(engine)})
         assert region.get_or_create_multi(keys, lambda *missing: missing) == keys
-    assert len(connections) == 1
+    assert len(connections) == 2  # one of the engine's pool, and one for all locks
+
+
+def test_without_a_distributed_lock_a_missing_value_takes_no_lock(kv):
+    region = make_region().configure("qstore", arguments={"localkv": kv, "distributed_lock": False})
+    assert region.get_or_create("key", lambda: list(kv.iter_prefix("qstore:"))) == []
+
+
+@pytest.mark.parametrize("pickled", [b"cbuiltins\nPrice\n.", b"cremoved_module\nPrice\n."])
+def test_a_value_whose_class_is_gone_is_computed_again(kv, pickled):
+    region = make_region().configure("qstore", arguments={"localkv": kv})
+    region.set("pear", 1)
+    kv.put("dogpile:pear", kv.get("dogpile:pear").partition(b"|")[0] + b"|" + pickled)
+    assert region.get_or_create("pear", lambda: 50) == 50

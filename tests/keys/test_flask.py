@@ -6,11 +6,12 @@ import pytest
 
 pytest.importorskip("flask_caching", reason="the extra test-all contains it")
 
-from flask import Flask
+from flask import Flask, session
 from flask_caching import Cache
 from sqlalchemy import inspect
 
 from qstore import FormatError, InvalidInput
+from qstore.contrib.flask_caching import QstoreCache
 from tests.support.marks import MYSQL, POSTGRESQL
 
 pytestmark = pytest.mark.slow
@@ -74,3 +75,41 @@ def test_a_file_is_created_at_the_first_use_and_a_missing_url_is_refused_at_once
     assert cache.set("key", "value")
     with pytest.raises(InvalidInput, match="CACHE_QSTORE_URL"):
         cache_on(None)
+
+
+def test_key_prefix_is_another_name_for_prefix(kv):
+    for name, key_prefix in {"a": "shop:", "b": "", "c": None}.items():
+        QstoreCache(localkv=kv, key_prefix=key_prefix).set(name, 1)
+    assert [key for key, _ in kv.iter_prefix("")] == ["flask_cache_b", "flask_cache_c", "shop:a"]
+    with pytest.raises(InvalidInput, match="only one of key_prefix and prefix"):
+        QstoreCache(localkv=kv, prefix="one:", key_prefix="other:")
+
+
+def test_sessions_with_hashed_keys_show_no_id_and_outlast_the_cache(kv_url, kv):
+    flask_session = pytest.importorskip("flask_session", reason="the extra test-all contains it")
+    cache = cache_on(kv_url)
+    app = cache.app
+    app.config["SESSION_TYPE"] = "cachelib"
+    app.config["SESSION_CACHELIB"] = QstoreCache(url=kv_url, prefix="session:", hash_keys=True)
+    flask_session.Session(app)
+
+    @app.get("/")
+    def count_visits():
+        session["visits"] = session.get("visits", 0) + 1
+        return str(session["visits"])
+
+    client = app.test_client()
+    assert client.get("/").text == "1"
+    cache.clear()
+    assert client.get("/").text == "2"
+    [(key, value)] = kv.iter_prefix("")
+    assert key.startswith("session:sha256:")
+    assert client.get_cookie("session").value.encode() not in key.encode() + value
+
+
+@pytest.mark.parametrize("pickled", [b"cbuiltins\nPrice\n.", b"cremoved_module\nPrice\n."])
+def test_a_value_whose_class_is_gone_is_a_miss(kv_url, kv, pickled):
+    cache = cache_on(kv_url)
+    kv.put_many({"flask_cache_a": b"!" + pickled, "flask_cache_b": b"!" + pickled})
+    assert (cache.get("a"), cache.get_many("b")) == (None, [None])
+    assert not cache.has("a")
