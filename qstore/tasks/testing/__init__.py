@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 from pydantic import TypeAdapter
@@ -22,6 +23,7 @@ from qstore.calls.steps.undos import marker_of
 from qstore.calls.stored import CallId, StoredCall
 from qstore.calls.stores import CallStores, by_queue
 from qstore.errors import InvalidInput, QstoreError
+from qstore.localkv.lock_state import lock_observer
 from qstore.localqueue import ReceivedMessage
 from qstore.queues.internals import internals
 from qstore.queues.records import QueuedMessage
@@ -38,6 +40,7 @@ from qstore.worker.message import Received
 from qstore.worker.outcomes import Dropped
 from qstore.worker.policy import RetryPolicy, check_retry_delay
 from qstore.worker.runtime import entered
+from qstore.worker.sessions.lock_advice import watch_lock
 from qstore.worker.settings import Settings
 
 LONGEST_CHAIN = 100
@@ -259,7 +262,8 @@ def _run(
         manager = nullcontext() if around is None else around(_as_received(entry.message, payload))
         with entered("around", manager, is_async=is_async) as context:
             follow_zope()
-            value = _call_task(call, task_session, context, is_async=task_session is not session)
+            with _watching_locks(call, session):
+                value = _call_task(call, task_session, context, is_async=task_session is not session)
             if call.task.keep_result is not None:
                 call.set_result(value)
             savepoints.commit_for_worker()
@@ -285,6 +289,16 @@ def _claim(stores: CallStores, entry: _Entry) -> tuple[StoredCall, bytes | str] 
     check_ready(stores, stored, ignores_delay=True)
     stored.attempts += 1
     return stored, rows[0].payload
+
+
+@contextmanager
+def _watching_locks(call: RunningCall, session: Session) -> Iterator[None]:
+    """As a worker does, warn if an atomic task changes rows under a lock."""
+    token = lock_observer.set(partial(watch_lock, call.task.name, lambda: session) if call.is_atomic else None)
+    try:
+        yield
+    finally:
+        lock_observer.reset(token)
 
 
 def _call_task(call: RunningCall, session: object, context: object, *, is_async: bool) -> Any:
