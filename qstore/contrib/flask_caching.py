@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from datetime import timedelta
 from typing import Any
 
@@ -19,6 +20,16 @@ Timeout = int | timedelta | None
 DEFAULT_PREFIX = "flask_cache_"
 
 
+class _Serializer(RedisSerializer):
+    """Stores integers as digits, as cachelib's own serializer does only in recent versions."""
+
+    @override
+    def dumps(self, value: Any, protocol: int = pickle.HIGHEST_PROTOCOL) -> bytes:
+        if type(value) is int:
+            return str(value).encode()
+        return super().dumps(value, protocol)
+
+
 class QstoreCache(BaseCache):
     """A cache for Flask-Caching, and for libraries that take a cache of cachelib, such as Flask-Session.
 
@@ -27,7 +38,7 @@ class QstoreCache(BaseCache):
     `url`, `CACHE_KEY_PREFIX` as `prefix`, and the others from `CACHE_OPTIONS`.
     """
 
-    serializer: BaseSerializer = RedisSerializer()
+    serializer: BaseSerializer = _Serializer()
     """Pickles all values but integers, whose digits `increment` can change."""
 
     def __init__(
@@ -39,7 +50,8 @@ class QstoreCache(BaseCache):
         key_prefix: str | None = None,
         **options: Any,
     ) -> None:
-        super().__init__(default_timeout, ignore_delete_many_errors)
+        super().__init__(default_timeout)
+        self.ignore_delete_many_errors = ignore_delete_many_errors  # Flask-Caching 2.4 has no such argument
         if key_prefix and prefix not in (DEFAULT_PREFIX, key_prefix):
             raise InvalidInput("key_prefix", "expected only one of key_prefix and prefix, which mean the same")
         self._keys = Keyspace(prefix=key_prefix or prefix, **options)
