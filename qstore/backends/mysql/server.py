@@ -56,6 +56,11 @@ def server_of(connection: Connection) -> Server:
     return _servers[connection.dialect]
 
 
+def known_server(dialect: Dialect) -> Server | None:
+    """Return the server of an engine without a connection. None until a store has been used on that engine."""
+    return _servers.get(dialect)
+
+
 def server_with_store(connection: Connection, names: Names) -> Server:
     """As `server_of`, and check at the first use of a store that its tables have transactions."""
     server = server_of(connection)

@@ -15,7 +15,7 @@ from itertools import chain
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, CursorResult, RootTransaction
+from sqlalchemy import Connection, CursorResult, Engine, RootTransaction
 from sqlalchemy.exc import DBAPIError
 from typing_extensions import override
 
@@ -23,9 +23,10 @@ from qstore.backends.database.errors import MYSQL_NO_SAVEPOINT, display_name, my
 from qstore.backends.database.listening import listen
 from qstore.backends.database.lock_waits import KeyLocked
 from qstore.backends.database.transaction import Cleanup, ConnectionTransaction, Row, StoreContext, Transaction
-from qstore.backends.mysql.server import server_with_store
+from qstore.backends.mysql.server import known_server, server_with_store
 from qstore.backends.mysql.settings import limited_waits, may_have_snapshot, release_after_commit
 from qstore.backends.sql import BATCH_ROWS, MYSQL_NOW, BatchStatement, Statement
+from qstore.common.validation import HIGHEST_INTEGER
 from qstore.errors import InvalidInput
 
 _NOW = Statement(f"SELECT {MYSQL_NOW}")
@@ -140,6 +141,12 @@ class MySQLTransaction(ConnectionTransaction):
 def on_mysql(tx: Transaction) -> MySQLTransaction:
     """Return the transaction that an operation for MySQL has got, with its type."""
     return cast(MySQLTransaction, tx)
+
+
+def largest_row(engine: Engine) -> int:
+    """Return the most bytes of texts and values that a statement may have, once a store has been used on the engine."""
+    server = known_server(engine.dialect)
+    return HIGHEST_INTEGER if server is None else (server.max_packet - _SQL_BYTES) // 2
 
 
 def _size_of(values: Iterable[object]) -> int:

@@ -20,7 +20,7 @@ from sqlalchemy.util import greenlet_spawn
 from qstore.calls.ending import STORED_FOR, end_calls
 from qstore.calls.origins import Origin
 from qstore.calls.steps import Steps
-from qstore.calls.stored import StoredCall
+from qstore.calls.stored import StoredCall, result_key
 from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput, short_repr
 from qstore.localkv.keys import check_value
@@ -217,11 +217,13 @@ class RunningCall:
         return self.step_log
 
     def set_result(self, value: object) -> None:
-        """Encode the return value, so that the ack stores it. Raises Reject if it cannot be encoded."""
+        """Encode the return value, so that the ack stores it. Raises Reject if it cannot be stored."""
         try:
-            self._result = check_value(self.stores.localkv, self.task.parameters.encode_result(value), "return")
+            result = check_value(self.stores.localkv, self.task.parameters.encode_result(value), "return")
+            self.stores.check_result_size(result, result_key(self.stored.ref))
         except InvalidInput as error:
             raise Reject(f"the result of {self.task.name} cannot be stored: {error}") from error
+        self._result = result
 
     def succeed(self, stores: CallStores, *, stored_for: float | None = None) -> None:
         """Record the success of the call, in the transaction that removes its message.

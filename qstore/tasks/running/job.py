@@ -108,7 +108,7 @@ class CallJob(Job):
         self.ref = message.kind and f"{queue.name}:{message.id}"
         if stored is not None:
             self.sent_at = stored.sent_at
-            self.arguments = stored.arguments_to_store if queue.history else None
+            self.arguments = queue.stores.arguments_to_store(stored) if queue.history else None
 
     @override
     def uncounted_attempts(self) -> int:

@@ -107,7 +107,7 @@ class StepRunner:
             value = call()
             has_returned = True
             self._state.raise_if_interrupted()  # the function can have caught the interruption
-            encoded = results.encode(name, result, value, self._max_payload)
+            encoded = results.encode(name, result, value, self._max_payload, checkpoints)
             self._refuse_lost_changes()
             step = Checkpoint(name, "step", encoded, checkpoints.now(), started_at)
             if is_undoable:

@@ -12,6 +12,7 @@ from typing import Any, Never
 from pydantic import ValidationError
 from pydantic_core import PydanticCustomError
 
+from qstore.common.validation import HIGHEST_INTEGER
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.tasks.arguments.parameters import Parameters
 from qstore.worker.outcomes import describe
@@ -36,9 +37,19 @@ _UNTYPED = Parameters.of_result(object.__call__)
 _STAND_IN = "_qstore_stand_in"
 
 
-def dump(error: BaseException) -> str:
-    """Return the JSON of an error. `summary` is for people, and has no values of SQL statements."""
-    return json.dumps({"summary": error_line(describe(error)), **_dump_error(error, 0)})
+def dump(error: BaseException, largest: int = HIGHEST_INTEGER) -> str:
+    """Return the JSON of an error, shortened to `largest` bytes.
+
+    `summary` is for people, and has no values of SQL statements.
+    """
+    stored = {"summary": error_line(describe(error)), **_dump_error(error, 0)}
+    text = json.dumps(stored)
+    part_size = largest
+    while len(text) > largest and part_size > 0:
+        part_size //= 4
+        stored = _shortened(stored, part_size)
+        text = json.dumps(stored)
+    return text
 
 
 def load(stored: str, refuse: Refuse) -> BaseException:
@@ -111,6 +122,31 @@ def _dump_value(value: object, depth: int) -> Stored:
     if depth >= DEEPEST or len(value) > MOST_ITEMS:
         return {}
     return {type(value).__name__: [_dump_value(item, depth + 1) for item in value]}
+
+
+def _shortened(stored: Stored, size: int) -> Stored:
+    """Return the stored form of an error with its text cut to `size`, and without larger arguments and attributes.
+
+    A group keeps its first errors, and a ValidationError its first problems.
+    """
+
+    def if_small(value: Stored) -> Stored:
+        return value if len(json.dumps(value)) <= size else {}
+
+    count = 1 + size // 100
+    short = stored | {"text": stored["text"][:size]}
+    short["attributes"] = {name: if_small(value) for name, value in stored["attributes"].items()}
+    if "group" in stored:
+        message, members = stored["group"]
+        short["group"] = [message[:size], [_shortened(member, size) for member in members[:count]]]
+    elif "invalid" in stored:
+        title, problems = stored["invalid"]
+        short["invalid"] = [title, [(code, text[:size], location) for code, text, location in problems[:count]]]
+    else:
+        short["args"] = [if_small(argument) for argument in stored["args"][:count]]
+    if "cause" in stored:
+        short["cause"] = _shortened(stored["cause"], size)
+    return short
 
 
 def _name_of(cls: type) -> list[str]:
