@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from sqlalchemy import URL, Engine, MetaData, create_engine, event
@@ -39,7 +40,7 @@ def url(request: pytest.FixtureRequest) -> Iterator[URL]:
         yield engine.url
 
 
-def with_listener(engine: Engine, level: str) -> Engine:
+def with_listener(engine: Engine, level: Any) -> Engine:
     @event.listens_for(engine, "connect")
     def set_level(connection, _record) -> None:
         engine.dialect.set_isolation_level(connection, level)

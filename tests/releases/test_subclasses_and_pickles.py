@@ -13,7 +13,7 @@ from sqlalchemy.schema import CreateTable
 from qstore import AsyncLocalKvRepository, LocalKvRepository, LocalQueueRepository, mount
 
 
-class Settings(LocalKvRepository, MutableMapping):
+class Settings(LocalKvRepository, MutableMapping):  # type: ignore[misc]  # `get` takes no default
     def __getitem__(self, key):
         value = self.get(key)
         if value is None:
@@ -63,7 +63,7 @@ def test_a_subclass_of_the_localqueue_can_have_its_own_adapter(tmp_path: Path) -
         typed = outbox.typed(int)
         typed.send(7)
         assert [message.payload for message in outbox.receive(2)] == [{"to": "ada"}, 7]
-        assert outbox._adapter == typed._adapter == "smtp"
+        assert outbox._adapter == vars(typed)["_adapter"] == "smtp"
 
 
 def test_a_pickled_metadata_and_naming_load() -> None:
