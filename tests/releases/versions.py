@@ -22,6 +22,7 @@ RELEASES = [
     "9a989ddf",  # 0.5.0
     "90a8251e",  # 0.6.0
     "1878be91",  # 0.7.0
+    "07eb86d2",  # 0.8.0
 ]
 """The commit of each release. All tests of this folder run for each of them."""
 

@@ -28,6 +28,9 @@ PUBLIC: dict[str, tuple[str, ...] | None] = {
     "qstore.steps": None,
     "qstore.tasks": None,
     "qstore.tracing": None,
+    "qstore.contrib.dogpile": ("QstoreBackend",),
+    "qstore.contrib.flask_caching": ("QstoreCache",),
+    "qstore.contrib.limits": ("QstoreStorage",),
     "qstore.autogenerate": ("include_name", "include_object"),
     "qstore.alembic_operations": (),  # generated revisions import it
 }

@@ -1,0 +1,35 @@
+"""The typed values, locks, cache entries, hits of limiters and calls that a release has stored hold in the checkout."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.releases.versions import RELEASES, run_with
+from tests.support.databases import empty_database
+
+pytestmark = pytest.mark.slow
+
+FIRST_STORED_BY = "07eb86d2"
+
+DATABASES = [
+    "sqlite",
+    pytest.param("postgresql", marks=[pytest.mark.postgresql, pytest.mark.exhaustive]),
+    pytest.param("mysql", marks=pytest.mark.mysql),
+]
+
+
+@pytest.mark.parametrize("database", DATABASES)
+def test_keys_and_calls_of_a_release_hold(
+    release: str, release_site: Path, checkout_site: Path, database: str, tmp_path: Path
+) -> None:
+    if RELEASES.index(release) < RELEASES.index(FIRST_STORED_BY):
+        pytest.skip(f"the releases before {FIRST_STORED_BY} do not store this")
+    for module in ("dogpile.cache", "flask_caching", "limits"):
+        pytest.importorskip(module, reason="the extra test-all contains it")
+    with empty_database(database, tmp_path / "shop.sqlite") as engine:
+        url = engine.url.render_as_string(hide_password=False)
+        cache_url = url.replace("shop.sqlite", "cache.sqlite")
+        run_with(release_site, "tests.releases.stored.keys_and_calls", "fill", url, cache_url, cwd=tmp_path)
+        run_with(checkout_site, "tests.releases.stored.keys_and_calls", "use", url, cache_url, cwd=tmp_path)
