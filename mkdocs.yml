@@ -48,6 +48,8 @@ nav:
           - models.md
           - stores.md
           - keys.md
+          - caches.md
+          - coming-from-redis.md
           - migrations.md
           - notebooks.md
           - postgresql.md
