@@ -6,7 +6,7 @@ from pathlib import Path
 from flask import Flask, session
 from flask_caching import Cache
 from flask_limiter import Limiter
-from flask_session import Session
+from flask_session import Session  # type: ignore[import-untyped]  # it has no marker `py.typed`
 from sqlalchemy import Column, Integer, MetaData, Table, create_engine, select
 
 import qstore
