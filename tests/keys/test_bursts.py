@@ -10,7 +10,8 @@ from tests.support.marks import MYSQL, POSTGRESQL
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.exhaustive_if(database="sqlite", worker="threads"),
+    pytest.mark.exhaustive_if(database="sqlite", worker="gevent"),
+    pytest.mark.exhaustive_if(database="postgresql", worker="threads"),
     pytest.mark.exhaustive_if(database="mysql", worker="gevent"),
 ]
 
