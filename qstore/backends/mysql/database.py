@@ -19,7 +19,6 @@ from qstore.backends.database.errors import ERRORS, is_conflict_error
 from qstore.backends.database.retries import RETRY_DELAYS, sleep
 from qstore.backends.database.silence import end_silent_pings
 from qstore.backends.database.transaction import Cleanup, Row, StoreContext, Transaction
-from qstore.backends.database.watcher import Available, CountAvailable
 from qstore.backends.mysql.engine import connected, is_prepared, note_answer, seems_alive
 from qstore.backends.mysql.level_changes import guard_level_changes
 from qstore.backends.mysql.outages import RunningConnections
@@ -41,10 +40,14 @@ class PollingWatcher(EngineWatcher):
         super().__init__(engine)
         self.running = RunningConnections()
 
+    @override
+    def end_silent_read(self, sent_before: float) -> None:
+        self.running.end_silent(sent_before)
+
     # The connection is in AUTOCOMMIT, and the drivers would still send the COMMIT of a transaction.
 
     @override
-    def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
+    def read(self, context: StoreContext, operation: Callable[..., R], *args: Any) -> R:
         with self.running.tracking(self._connection):
             return operation(MySQLTransaction(self._connection, context, is_own=True), *args)
 

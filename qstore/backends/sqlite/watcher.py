@@ -6,9 +6,9 @@ import logging
 import sqlite3
 import time
 from abc import abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TypeVar
 
 from sqlalchemy import Connection
 from sqlalchemy.util import await_only
@@ -16,9 +16,11 @@ from typing_extensions import override
 
 from qstore.backends.database.engine_watcher import EngineWatcher
 from qstore.backends.database.transaction import Row, StoreContext
-from qstore.backends.database.watcher import Available, CountAvailable, Watcher
+from qstore.backends.database.watcher import Watcher
 from qstore.backends.sqlite.aiosqlite_calls import call_in_thread, plain_cursor
 from qstore.backends.sqlite.group_commit import GroupCommit, SQLiteTransaction
+
+R = TypeVar("R")
 
 SHORTEST_INTERVAL = 0.001
 """The fewest seconds between two polls. The interval is a tenth of the time since the last change."""
@@ -96,7 +98,7 @@ class FileWatcher(DataVersionWatcher):
             del self._cursor
 
     @override
-    def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
+    def read(self, context: StoreContext, operation: Callable[..., R], *args: Any) -> R:
         self._writer.file.check(self._cursor.connection)  # an error if the file was deleted or replaced
         return operation(SQLiteTransaction(self._cursor, context), *args)
 
@@ -135,7 +137,7 @@ class HostEngineWatcher(DataVersionWatcher, EngineWatcher):
                     cursor.close()
 
     @override
-    def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
+    def read(self, context: StoreContext, operation: Callable[..., R], *args: Any) -> R:
         if self._plain is None or _is_observed(self._connection):
             return super().read(context, operation, *args)
         return operation(SQLiteTransaction(self._plain, context), *args)

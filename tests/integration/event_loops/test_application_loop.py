@@ -8,7 +8,7 @@ from sqlalchemy import AsyncAdaptedQueuePool, MetaData, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import dashboard, mount
-from qstore.backends.postgresql.notifier import IS_HELD
+from qstore.backends.postgresql.notifier import QUEUES
 from tests.support.dashboard_calls import SAME_ORIGIN, add, call_asgi, contents
 from tests.support.databases import empty_database
 from tests.support.marks import on_postgresql
@@ -111,7 +111,7 @@ def test_the_watcher_listens_again_after_its_session_has_ended(application):
 
     async def receive():
         waiting = asyncio.ensure_future(application.queue.receive(wait=60))
-        await until(lambda: application.scalar(IS_HELD))
+        await until(lambda: application.scalar(QUEUES.is_held))
         first = application.scalar(listener)
         application.scalar(f"SELECT pg_terminate_backend({first})")
         await until(lambda: application.scalar(listener) not in (None, first))

@@ -31,8 +31,9 @@ from qstore import (
 from qstore.backends.database.watcher import Watcher
 from qstore.backends.postgresql import listener as listening
 from qstore.backends.postgresql import notifier
+from qstore.backends.postgresql.announcements import Announcements
 from qstore.backends.postgresql.listener import Listener
-from qstore.backends.postgresql.notifier import CHANNEL, HOLD_LOCK
+from qstore.backends.postgresql.notifier import QUEUES
 from qstore.repository.connections import awaiting
 from tests.support import postgres
 from tests.support.backends import MOUNTED
@@ -47,8 +48,8 @@ EVENT = Event(kind="placed")
 def listener(url: URL) -> Iterator[psycopg.Connection]:
     """Return a connection that listens as a waiting process does."""
     with postgres.connect(url) as connection:
-        connection.execute(f"LISTEN {CHANNEL}".encode())
-        connection.execute(HOLD_LOCK.encode())
+        connection.execute(f"LISTEN {QUEUES.name}".encode())
+        connection.execute(QUEUES.hold_lock.encode())
         yield connection
 
 
@@ -67,7 +68,7 @@ def _notifications(connection: psycopg.Connection, timeout: float = 10) -> int:
 def count(listener: psycopg.Connection) -> int:
     """Return the number of notifications since the last call. They arrive in the order of their commits."""
     with psycopg.connect(listener.info.dsn, password=listener.info.password, autocommit=True) as other:
-        other.execute(f"NOTIFY {CHANNEL}, 'end'".encode())
+        other.execute(f"NOTIFY {QUEUES.name}, 'end'".encode())
     with closing(listener.notifies(timeout=60)) as notifications:
         return len(list(takewhile(lambda each: each.payload != "end", notifications)))
 
@@ -244,18 +245,17 @@ def test_claims_and_acks_notify_only_of_the_next_message_of_a_group(engine, list
         test(LocalQueueRepository(bind, naming=MOUNTED), TransportRepository(bind, naming=MOUNTED), session.commit)
 
 
-def test_a_listener_polls_sooner_only_after_a_send_has_skipped_its_notification(engine, monkeypatch):
-    waits, watcher = [], Listener(engine)
-    monkeypatch.setattr(watcher, "_wait_for_socket", waits.append)
+def test_a_listener_polls_sooner_only_after_a_send_has_skipped_its_notification(monkeypatch):
+    waits, announcements = [], Announcements(QUEUES)
     monkeypatch.setattr(time, "monotonic", lambda: 100.0)
 
     for is_announced in (True, False):
-        watcher.back_off(0)
+        announcements.note_empty_poll()
         if is_announced:
-            watcher._note_notification()
-        assert watcher.take_announcement() == is_announced
-        watcher.note_wake_up()
-        watcher.wait_for_change(2)
+            announcements.note_notification()
+        assert announcements.begin_poll() == is_announced
+        announcements.note_success()
+        waits.append(announcements.pause(2))
 
     assert 0.1 < waits[0] < 0.2
     assert waits[1] < 0.02
@@ -264,10 +264,9 @@ def test_a_listener_polls_sooner_only_after_a_send_has_skipped_its_notification(
 def test_a_listener_rests_only_after_several_notifications_in_vain(engine, monkeypatch):
     watcher, rests = Listener(engine), []
     monkeypatch.setattr(Watcher, "back_off", lambda _, seconds: rests.append(seconds))
-    watcher._notified_at = 0
     for look in range(6):
         watcher.back_off(0)  # after a look that no notification has caused
-        watcher._note_notification()
+        watcher._note_notification(QUEUES.name)
         watcher.back_off(look)
     assert rests == [3, 4, 5]
 
@@ -277,7 +276,7 @@ def test_a_listener_rests_only_after_several_notifications_in_vain(engine, monke
 def test_a_notification_wakes_a_waiting_call(url, engine, monkeypatch, driver):
     monkeypatch.setattr(Listener, "slow_poll", 3600)
     monkeypatch.setattr(listening, "POLL_INTERVAL", 3600)
-    monkeypatch.setattr(listening, "NOTIFY_INTERVAL", 3600)  # it never looks again by itself
+    monkeypatch.setattr(Announcements, "pause", lambda *_: 3600)  # it never looks again by itself
     has_looked = threading.Event()
     monkeypatch.setattr(Listener, "back_off", lambda *_: has_looked.set())  # follows each look that finds nothing
     other = create_engine(url.set(drivername=f"postgresql+{driver}"))
