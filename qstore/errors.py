@@ -10,7 +10,8 @@ QstoreError                      .code, and data as attributes
 │   ├── InvalidType              also a TypeError
 │   └── PayloadTooLarge          size, limit
 ├── UndecodablePayload           id, raw
-├── UndecodableValue             key, raw
+├── UndecodableValue             key, raw, id
+├── EntriesMissed                last_id, resume_after
 ├── LockTimeout                  also a TimeoutError
 ├── LockLost                     a lock has ended before its release
 ├── BackendUnsupported           names the extra to install or the version needed
@@ -30,6 +31,7 @@ from typing import Any, ClassVar, Self
 
 __all__ = [
     "BackendUnsupported",
+    "EntriesMissed",
     "FormatError",
     "InvalidInput",
     "InvalidType",
@@ -178,15 +180,35 @@ class UndecodablePayload(QstoreError):
 
 
 class UndecodableValue(QstoreError):
-    """The stored value of a key does not fit the type of `TypedKeys`. The value stays.
+    """The stored value of a key does not fit the type of `TypedKeys` or of a `Topic`. The value stays.
 
-    `key`: the key, without the prefix. `raw`: the stored bytes.
+    `key`: the key, without the prefix of `TypedKeys`. `raw`: the stored bytes. `id`: the id of a topic's entry, after
+    which a subscriber can go on, or else None.
     """
 
-    def __init__(self, message: str, *, key: str, raw: bytes) -> None:
+    id: int | None = None
+
+    def __init__(self, message: str, *, key: str, raw: bytes, id: int | None = None) -> None:
         super().__init__(message)
         self.key = key
         self.raw = raw
+        self.id = id
+
+
+class EntriesMissed(QstoreError):
+    """A subscriber cannot get all entries after its id, because some have expired or the id is unknown.
+
+    `last_id`: the id of the topic's last entry, or 0. Load the current state, and subscribe after it. Or do without the
+    missed entries, and subscribe after `resume_after`: the id before the oldest entry that is still kept.
+    """
+
+    def __init__(self, topic: str, *, after: int, last_id: int, resume_after: int) -> None:
+        super().__init__(
+            f"topic {short_repr(topic)}: entries after {after} have expired, or this id is unknown. Load the current"
+            f" state, and subscribe after {last_id}. To get the entries that are kept, subscribe after {resume_after}"
+        )
+        self.last_id = last_id
+        self.resume_after = resume_after
 
 
 class LockTimeout(QstoreError, TimeoutError):

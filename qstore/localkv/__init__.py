@@ -5,16 +5,20 @@ from qstore.localkv.async_repository import AsyncLocalKvRepository
 from qstore.localkv.locks import AsyncLock, Lock
 from qstore.localkv.records import KeyEntry, ScanPage
 from qstore.localkv.repository import LocalKvRepository
+from qstore.localkv.topics.topic import AsyncTopic, Topic, TopicEntry
 from qstore.localkv.typed import AsyncTypedKeys, TypedKeys
 
 __all__ = [
     "AsyncLocalKvRepository",
     "AsyncLock",
+    "AsyncTopic",
     "AsyncTypedKeys",
     "KeyEntry",
     "LocalKvRepository",
     "Lock",
     "ScanPage",
+    "Topic",
+    "TopicEntry",
     "TypedKeys",
 ]
 

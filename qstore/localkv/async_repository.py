@@ -19,6 +19,7 @@ from qstore.localkv.arguments import format_to_create
 from qstore.localkv.locks import AsyncLock
 from qstore.localkv.pages import decode_keys
 from qstore.localkv.repository import LocalKvRepository
+from qstore.localkv.topics.topic import AsyncTopic, TopicSettings
 from qstore.localkv.typed import AsyncTypedKeys
 from qstore.repository import AsyncRepository, Opening, awaited
 from qstore.repository.open_store import open_async
@@ -94,6 +95,11 @@ class AsyncLocalKvRepository(AsyncRepository):
     def typed(self, value_type: type[T] | TypeAdapter[T], *, prefix: str = "") -> AsyncTypedKeys[T]:
         """As `LocalKvRepository.typed`. This method is not awaited."""
         return AsyncTypedKeys(self, adapter_for(value_type, "value_type"), check_text("prefix", prefix, or_empty=True))
+
+    def topic(self, name: str, value_type: type[T] | TypeAdapter[T], *, ttl: Seconds = 3600) -> AsyncTopic[T]:
+        """As `LocalKvRepository.topic`. This method is not awaited."""
+        sync = self._sync
+        return AsyncTopic(lambda: sync._database, TopicSettings(name, value_type, ttl, portable=sync._portable))
 
     def lock(self, name: str, *, ttl: Seconds = 30, wait: Seconds | None = None) -> AsyncLock:
         """As `LocalKvRepository.lock`, for `async with`. This method is not awaited."""

@@ -30,7 +30,7 @@ UNKNOWN_COLUMN = 1054
 AMBIGUOUS_COLUMN = 1052
 
 
-class _Stored(NamedTuple):
+class Stored(NamedTuple):
     """The row of a key, which can be expired, and the time at which it was read."""
 
     now: int
@@ -39,23 +39,28 @@ class _Stored(NamedTuple):
     version: str | None
 
     @classmethod
-    def of(cls, row: Row) -> _Stored:
+    def of(cls, row: Row) -> Stored:
+        """Read the row of `statements.GET`."""
         now, _key, value, expires_at, *versions = row
         version = (versions[0] or "") if versions else None
         return cls(int(now), bytes(value), expires_at, version)
 
     @property
     def is_live(self) -> bool:
+        """Whether the key had not expired."""
         return self.expires_at is None or self.expires_at > self.now
 
     @property
     def entry(self) -> Entry:
+        """The value, the expiry and the version."""
         return self.value, self.expires_at, self.version
 
     def has_value(self, expected: bytes) -> bool:
+        """Whether the key is live and has this value."""
         return self.is_live and self.value == expected
 
     def has_version(self, expected: str, until: int | None) -> bool:
+        """Whether the key is live and has this version, and the time `until` has not come."""
         is_token_valid = until is None or until > self.now
         return self.is_live and self.version == expected and is_token_valid
 
@@ -86,7 +91,7 @@ def get_entry(tx: Transaction, key: str) -> Entry | None:
     row = tx.row(statements.GET, key=key)
     if row is None:
         return None
-    stored = _Stored.of(row)
+    stored = Stored.of(row)
     if not stored.is_live:
         tx.clean_up_later(_delete_unlocked, [key])
         return None
@@ -124,14 +129,15 @@ def put_many(tx: Transaction, is_v2: bool, items: Sequence[tuple[str, bytes]], t
     if not items:
         return
     expires_at = None if ttl is None else _expiry(milliseconds(tx.now()), ttl)
-    last = dict(items)
-    rows: list[Row] = [(key, value, expires_at) for key, value in sorted(last.items())]
-    if is_v2:
-        rows = [(*row, uuid4().hex) for row in rows]
-    on_mysql(tx).change_many(
-        statements.put_many_sql(is_v2=is_v2, has_row_alias=on_mysql(tx).server.has_row_alias), rows
-    )
-    _sweep_if_due(tx, items[0][0], sum(map(len, last.values())), len(last))
+    put_rows(tx, is_v2, [(key, value, expires_at) for key, value in sorted(dict(items).items())])
+
+
+def put_rows(tx: Transaction, is_v2: bool, rows: Sequence[tuple[str, bytes, int | None]]) -> None:
+    """Insert or overwrite keys, each with its value and its time of expiry. There must be at least one."""
+    stored: Sequence[Row] = [(*row, uuid4().hex) for row in rows] if is_v2 else rows
+    statement = statements.put_many_sql(is_v2=is_v2, has_row_alias=on_mysql(tx).server.has_row_alias)
+    on_mysql(tx).change_many(statement, stored)
+    _sweep_if_due(tx, rows[0][0], sum(len(value) for _, value, _ in rows), len(rows))
 
 
 def put_if_absent(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -> bool:
@@ -159,7 +165,7 @@ def renew(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int) -> boo
         if exists(tx, key):
             raise StoreBusy(f"another transaction has locked the key {short_repr(key)}. Nothing was changed")
         return False
-    stored = _Stored.of(row)
+    stored = Stored.of(row)
     if not stored.has_value(value):
         return False
     if is_v2 != (stored.version is not None):
@@ -189,7 +195,7 @@ def increment(tx: Transaction, is_v2: bool, key: str, by: int, ttl: int | None) 
 
 
 def _increment_locked(tx: Transaction, is_v2: bool, key: str, by: int, ttl: int | None) -> int:
-    stored = _lock_latest(tx, is_v2, key)
+    stored = lock_latest(tx, is_v2, key)
     total = by
     expires_at = _expiry(stored.now, ttl)
     if stored.is_live:
@@ -230,14 +236,14 @@ def delete_if_version(tx: Transaction, key: str, expected: str, until: int | Non
 
 def pop(tx: Transaction, key: str) -> bytes | None:
     """Delete a key. Returns its value if it was live."""
-    stored = _lock_latest(tx, has_versions(tx), key)
+    stored = lock_latest(tx, has_versions(tx), key)
     tx.change(statements.DELETE, key=key)
     return stored.value if stored.is_live else None
 
 
 def touch(tx: Transaction, is_v2: bool, key: str, ttl: int | None) -> bool:
     """Set the expiry of a key if it is live. Returns whether it was live."""
-    stored = _lock_latest(tx, is_v2, key)
+    stored = lock_latest(tx, is_v2, key)
     if stored.is_live:
         tx.change(statements.TOUCH[is_v2], key=key, expires_at=_expiry(stored.now, ttl), version=uuid4().hex)
     else:
@@ -302,23 +308,23 @@ def refresh(tx: Transaction, keys: Sequence[str]) -> None:
             _lock_existing(tx, is_v2, key)
 
 
-def _lock_latest(tx: Transaction, is_v2: bool, key: str) -> _Stored:
+def lock_latest(tx: Transaction, is_v2: bool, key: str) -> Stored:
     """Lock a key, and read its latest row. If the key is missing, this leaves a placeholder."""
     tx.change(statements.ADD_PLACEHOLDER[is_v2], key=key)
-    return _Stored.of(tx.rows(statements.GET_LOCKED, key=key)[0])
+    return Stored.of(tx.rows(statements.GET_LOCKED, key=key)[0])
 
 
-def _lock(tx: Transaction, is_v2: bool, key: str) -> _Stored:
-    """As `_lock_latest`, for a conditional write.
+def _lock(tx: Transaction, is_v2: bool, key: str) -> Stored:
+    """As `lock_latest`, for a conditional write.
 
     StoreBusy if the caller's snapshot has an older row. Its reads would never show why a condition has failed, so a
     loop of `get` and `compare_and_set` would not end. For qstore's own keys, the snapshot gets the latest row instead.
     """
-    stored = _lock_latest(tx, is_v2, key)
+    stored = lock_latest(tx, is_v2, key)
     if tx.is_own:
         return stored
     in_snapshot = tx.row(statements.GET, key=key)
-    if in_snapshot is not None and _Stored.of(in_snapshot).entry == stored.entry:
+    if in_snapshot is not None and Stored.of(in_snapshot).entry == stored.entry:
         return stored
     if not key.startswith("qstore:"):
         raise StoreBusy(
@@ -331,7 +337,7 @@ def _lock(tx: Transaction, is_v2: bool, key: str) -> _Stored:
     return stored
 
 
-def _lock_existing(tx: Transaction, is_v2: bool, key: str) -> _Stored:
+def _lock_existing(tx: Transaction, is_v2: bool, key: str) -> Stored:
     """As `_lock`, for a write that needs a live key, and so never overwrites the placeholder."""
     stored = _lock(tx, is_v2, key)
     if stored.expires_at == statements.PLACEHOLDER_EXPIRY:

@@ -1,0 +1,29 @@
+"""The operations that topics need, for each database."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from qstore.backends.database.transaction import Transaction
+from qstore.formats.naming import MYSQL
+from qstore.localkv import postgresql as postgresql_keys
+from qstore.localkv import sqlite as sqlite_keys
+from qstore.localkv.interface import LocalKvOperations
+from qstore.localkv.mysql import operations as mysql_keys
+from qstore.localkv.topics import mysql, postgresql, sqlite
+
+
+class TopicOperations(NamedTuple):
+    """The operations on one kind of database."""
+
+    keys: LocalKvOperations
+    append: Callable[[Transaction, bool, str, list[bytes], int], None]
+    """Takes `is_v2`, the name of a topic, the values of its new entries, and their ttl in milliseconds."""
+
+
+OPERATIONS = {
+    "sqlite": TopicOperations(sqlite_keys, sqlite.append),
+    "postgresql": TopicOperations(postgresql_keys, postgresql.append),
+    **dict.fromkeys(MYSQL, TopicOperations(mysql_keys, mysql.append)),
+}

@@ -1,0 +1,127 @@
+"""The subscribers that wait for the entries of one localkv. The watcher of its database reads for all of them."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from qstore.backends.database.database import Database
+from qstore.backends.database.feeds import FeedPoll, Read
+from qstore.backends.database.transaction import StoreContext
+from qstore.localkv.interface import LocalKvOperations
+from qstore.localkv.topics.databases import OPERATIONS
+from qstore.localkv.topics.reading import Page, Position, poll_pages
+
+ACTIVE_FOR = 2.0
+"""Seconds after its start for which a watch is part of every poll. Each entry starts a new watch."""
+
+PAUSE_PER_TOPIC = 0.0002
+"""Seconds between two polls of all topics, for each of them. This bounds the load of quiet topics."""
+
+Loop = asyncio.AbstractEventLoop | None
+
+
+class Watch:
+    """The wait for one page. The subscribers of an event loop that are at the same position share it."""
+
+    def __init__(self, position: Position, loop: Loop) -> None:
+        self.position = position
+        self.active_until = time.monotonic() + ACTIVE_FOR
+        self.subscribers = 0
+        self.woken: Any = threading.Event() if loop is None else asyncio.Event()
+        self.is_done = False
+        self.page: Page | None = None
+        self.has_failed = False
+        self._loop = loop
+
+    def finish(self, page: Page | None, *, has_failed: bool = False) -> None:
+        """Wake the subscribers, from any thread."""
+        self.page = page
+        self.has_failed = has_failed
+        self.is_done = True
+        if self._loop is None:
+            self.woken.set()
+            return
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self.woken.set)
+
+
+class TopicFeed:
+    """The `Feed` of a localkv. Only subscribers add and remove watches, so this needs no lock."""
+
+    def __init__(self, context: StoreContext, keys: LocalKvOperations) -> None:
+        self._context = context
+        self._keys = keys
+        self.watches: dict[object, Watch] = {}
+        self._full_poll_at = -math.inf
+
+    @property
+    def has_readers(self) -> bool:
+        """Whether any subscriber waits."""
+        return bool(self.watches)
+
+    def poll(self, read: Read) -> FeedPoll:
+        """Read for the active watches, and from time to time for all."""
+        now = time.monotonic()
+        watches = self._waiting()
+        active = [watch for watch in watches if now < watch.active_until]
+        next_in = math.inf
+        if now >= self._full_poll_at:
+            self._full_poll_at = now + PAUSE_PER_TOPIC * len({watch.position.topic for watch in watches})
+        elif len(active) < len(watches):
+            watches = active
+            next_in = self._full_poll_at - now
+        if not watches:
+            return FeedPoll(has_delivered=False, next_in=next_in)
+        pages = read(self._context, poll_pages, self._keys, _positions(watches), _positions(active))
+        has_delivered = False
+        for watch in watches:
+            page: Page | None = pages.get(watch.position)
+            if page is not None and page.has_news:
+                watch.finish(page)
+                has_delivered = True
+            elif page is not None:
+                watch.position = page.position
+        return FeedPoll(has_delivered, next_in)
+
+    def wake_all(self, *, has_failed: bool) -> None:
+        """Wake all subscribers without a page."""
+        for watch in self._waiting():
+            watch.finish(None, has_failed=has_failed)
+
+    def _waiting(self) -> list[Watch]:
+        return [watch for watch in self.watches.copy().values() if not watch.is_done]
+
+
+@contextmanager
+def watching(database: Database, position: Position, loop: Loop) -> Iterator[Watch]:
+    """Let the watcher look for the page after a position during a block. `loop` is that of an async subscriber."""
+    watcher = database.watcher_for_feeds()
+    context = database.context
+    feed = watcher.feeds.of(
+        (context.names, id(context.clock)), lambda: TopicFeed(context, OPERATIONS[database.dialect].keys)
+    )
+    key = object() if loop is None else (loop, position.topic, position.after)
+    watch = feed.watches.get(key)
+    is_new = watch is None or watch.is_done
+    if watch is None or is_new:
+        watch = Watch(position, loop)
+    watch.subscribers += 1
+    try:
+        if is_new:
+            feed.watches[key] = watch
+            watcher.note_new_reader()
+        yield watch
+    finally:
+        watch.subscribers -= 1
+        if not watch.subscribers and feed.watches.get(key) is watch:
+            del feed.watches[key]
+
+
+def _positions(watches: list[Watch]) -> set[Position]:
+    return {watch.position for watch in watches}

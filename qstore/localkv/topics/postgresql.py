@@ -1,0 +1,43 @@
+"""Appends entries to a topic on PostgreSQL, with one statement that also notifies the processes that subscribe."""
+
+from __future__ import annotations
+
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.postgresql.notifier import FEEDS
+from qstore.backends.sql import SERVER_MILLISECONDS as NOW
+from qstore.localkv.interface import OtherFormat, variants
+from qstore.localkv.postgresql import MAY_WRITE, NEW_VERSION, sweep_if_due
+from qstore.localkv.topics.layout import DAY, SERIES, entry_prefix, head_key
+
+# `layout.rows_to_append` explains the head. On the other format, the statement writes and returns no row.
+APPEND = variants(f"""
+    WITH t AS MATERIALIZED (SELECT {NOW} AS now, CAST(:ttl AS bigint) AS ttl, CAST(:count AS bigint) AS count),
+    head AS (
+      INSERT INTO {{kv}} AS kv (key, value, expires_at<v2>, version</v2>)
+      SELECT CAST(:head AS text), convert_to(CAST(now / {DAY} * {SERIES} + count AS text), 'UTF8'),
+             now + ttl + {2 * DAY}<v2>, {NEW_VERSION}</v2>
+        FROM t WHERE {MAY_WRITE}
+      ON CONFLICT (key) DO UPDATE SET <v2>version = excluded.version, </v2>(value, expires_at) = (
+        SELECT CASE WHEN kv.expires_at <= now THEN excluded.value
+                    ELSE convert_to(CAST(CAST(encode(kv.value, 'escape') AS bigint) + count AS text), 'UTF8') END,
+               CASE WHEN kv.expires_at >= now + ttl + {DAY} THEN kv.expires_at ELSE excluded.expires_at END
+          FROM t)
+      RETURNING CAST(encode(value, 'escape') AS bigint) AS last_id),
+    entries AS (
+      INSERT INTO {{kv}} (key, value, expires_at<v2>, version</v2>)
+      SELECT CAST(:prefix AS text) || CAST(last_id - count + position AS text), value,
+             {NOW} + ttl<v2>, {NEW_VERSION}</v2>
+        FROM head, t, unnest(CAST(:values AS bytea[])) WITH ORDINALITY AS given (value, position)
+      ON CONFLICT (key) DO UPDATE
+      SET value = excluded.value, expires_at = excluded.expires_at<v2>, version = excluded.version</v2>)
+    SELECT {FEEDS.notify_in_write} FROM head""")
+
+
+def append(tx: Transaction, is_v2: bool, topic: str, values: list[bytes], ttl: int) -> None:
+    """Add entries to a topic."""
+    head = head_key(topic)
+    binds = {"head": head, "prefix": entry_prefix(topic), "values": values, "count": len(values), "ttl": ttl}
+    written = tx.rows(APPEND[is_v2], **binds, notify=tx.notify_in_send())
+    if not written:
+        raise OtherFormat
+    sweep_if_due(tx, head, sum(map(len, values)), len(values))

@@ -1,0 +1,16 @@
+"""Appends entries to a topic on SQLite, where the transaction has the write lock."""
+
+from __future__ import annotations
+
+from qstore.backends.database.transaction import Transaction
+from qstore.common.clock import milliseconds
+from qstore.localkv import sqlite
+from qstore.localkv.topics.layout import head_key, rows_to_append
+
+
+def append(tx: Transaction, is_v2: bool, topic: str, values: list[bytes], ttl: int) -> None:
+    """Add entries to a topic."""
+    now = milliseconds(tx.now())
+    stored = sqlite.get_entry(tx, head_key(topic))
+    head = None if stored is None else stored[:2]
+    sqlite.put_rows(tx, is_v2, rows_to_append(topic, head, values, ttl, now))

@@ -1,0 +1,132 @@
+"""One subscriber, sync or async. It reads its backlog through the pool, and then waits for the watcher's pages."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Generic, TypeVar, cast
+
+from qstore.backends.database.database import LONGEST_SLEEP, ClosedDatabase, Database
+from qstore.backends.database.errors import ERRORS, is_disconnect
+from qstore.errors import EntriesMissed, InvalidInput, StoreBusy
+from qstore.localkv.topics.databases import OPERATIONS
+from qstore.localkv.topics.feed import Watch, watching
+from qstore.localkv.topics.reading import Page, Position, read_pages
+
+E = TypeVar("E")
+
+SILENCE = 10.0
+"""Seconds without an answer after which a subscriber breaks the watcher's connection, so that it connects again."""
+
+
+class Subscription(Generic[E]):
+    """The state of one `subscribe`. Iterate over it with `for`, or on an async database with `async for`."""
+
+    def __init__(
+        self, database_of: Callable[[], Database], position: Position, wait: float, decode: Callable[[int, bytes], E]
+    ) -> None:
+        self._database_of = database_of
+        self._database = database_of()
+        if wait and self._database.is_callers:
+            raise InvalidInput(
+                "wait",
+                "expected wait=0 in your own transaction, which would stay open while the subscriber waits. To wait for"
+                " entries, use a repository on the engine",
+            )
+        self._position = position
+        self._wait = wait
+        self._decode = decode
+        self._ends = math.inf
+        self._reads_by_itself = True
+
+    def __iter__(self) -> Iterator[E]:
+        self._ends = time.monotonic() + self._wait
+        while True:
+            page = self._read() if self._reads_by_itself else self._wait_for_page()
+            yield from self._entries_of(page)
+            if self._is_over:
+                return
+
+    async def __aiter__(self) -> AsyncIterator[E]:
+        self._ends = time.monotonic() + self._wait
+        while True:
+            page = await (self._read_async() if self._reads_by_itself else self._wait_for_page_async())
+            for entry in self._entries_of(page):
+                yield entry
+            if self._is_over:
+                return
+
+    def _read(self) -> Page | None:
+        with self._outlasting_outages():
+            return self._own_page(self._start_read())
+        return None
+
+    async def _read_async(self) -> Page | None:
+        with self._outlasting_outages():
+            return self._own_page(await cast("Awaitable[dict[Position, Page]]", self._start_read()))
+        return None
+
+    def _wait_for_page(self) -> Page | None:
+        with watching(self._database, self._position, None) as watch:
+            for seconds in self._sleeps(watch):
+                watch.woken.wait(min(seconds, LONGEST_SLEEP))
+        return self._page_of(watch)
+
+    async def _wait_for_page_async(self) -> Page | None:
+        with watching(self._database, self._position, asyncio.get_running_loop()) as watch:
+            for seconds in self._sleeps(watch):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(seconds):
+                        await watch.woken.wait()
+        return self._page_of(watch)
+
+    def _start_read(self) -> dict[Position, Page]:
+        return self._database.read(read_pages, OPERATIONS[self._database.dialect].keys, [self._position])
+
+    def _own_page(self, pages: dict[Position, Page]) -> Page:
+        page = pages[self._position]
+        self._reads_by_itself = not page.position.is_at_end
+        return page
+
+    @contextmanager
+    def _outlasting_outages(self) -> Iterator[None]:
+        """If the database is busy or unreachable, leave the next page to the watcher, which connects again."""
+        try:
+            yield
+        except (StoreBusy, OSError, *ERRORS) as error:
+            is_outage = isinstance(error, StoreBusy) or is_disconnect(error)
+            was_reached = self._database.engine.dialect.server_version_info is not None
+            if not (self._wait and is_outage and was_reached):
+                raise
+            self._reads_by_itself = False
+
+    def _sleeps(self, watch: Watch) -> Iterator[float]:
+        """Yield the seconds of each sleep until the watch or the subscription ends."""
+        while not watch.is_done and not self._is_over:
+            yield min(self._ends - time.monotonic(), SILENCE)
+            if not watch.is_done:
+                self._database.watcher_for_feeds().end_silent_read(time.monotonic() - SILENCE)
+
+    def _page_of(self, watch: Watch) -> Page | None:
+        self._reads_by_itself = watch.has_failed
+        return watch.page
+
+    def _entries_of(self, page: Page | None) -> Iterator[E]:
+        if page is None:
+            return
+        if page.gap is not None:
+            raise EntriesMissed(self._position.topic, after=self._position.after, **page.gap._asdict())
+        self._position = page.position
+        for id, value in page.entries:
+            yield self._decode(id, value)
+        if page.entries:
+            self._ends = time.monotonic() + self._wait
+
+    @property
+    def _is_over(self) -> bool:
+        if isinstance(self._database_of(), ClosedDatabase):
+            return True
+        return not self._reads_by_itself and time.monotonic() >= self._ends
