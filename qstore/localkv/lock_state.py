@@ -14,13 +14,14 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from secrets import token_hex
-from typing import Any
+from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 from qstore.backends.database.errors import in_one_line, is_disconnect
 from qstore.common.validation import Seconds, check_text, seconds
 from qstore.errors import InvalidInput, LockLost, LockTimeout, QstoreError, StoreBusy
 from qstore.localkv.arguments import LONGEST_KEY, OWN_PREFIX
-from qstore.repository.connections import joins_transaction
+from qstore.repository.connections import joins_transaction, store_identity
 from qstore.repository.shared_pools import PoolShare
 
 LOCK_PREFIX = f"{OWN_PREFIX}lock:"
@@ -28,6 +29,16 @@ LONGEST_NAME = LONGEST_KEY - len(LOCK_PREFIX)
 
 FIRST_PAUSE = 0.002
 LONGEST_PAUSE = 0.2
+
+LONGEST_WAIT_FOR_TURN = 5.0
+"""A waiter makes an attempt of its own this often, because the waiter that polls can be stuck or see another key.
+
+For example, an application can set the `search_path` of each tenant on one engine.
+"""
+
+Turn = TypeVar("Turn", threading.Lock, asyncio.Lock)
+
+_polling_turns: WeakValueDictionary[object, Any] = WeakValueDictionary()
 
 log = logging.getLogger("qstore.lock")
 
@@ -143,14 +154,14 @@ class BaseLock:
     def _new_hold(self) -> Hold:
         return Hold(self._name, self._ttl, self._kv)
 
-    def _pauses(self) -> Iterator[float]:
-        """Yield the seconds to sleep before each attempt, until `wait` is over."""
-        deadline = time.monotonic() + self._wait
-        yield 0
-        pause = FIRST_PAUSE
-        while (left := deadline - time.monotonic()) > 0:
-            yield min(random.uniform(pause / 2, pause), left)  # noqa: S311  spreads the waiters
-            pause = min(2 * pause, LONGEST_PAUSE)
+    def _polling_turn(self, new_turn: Turn, loop: asyncio.AbstractEventLoop | None = None) -> Turn:
+        """Return the mutex that lets only one waiter for this key poll, in this process or event loop.
+
+        If all waiters polled, they would fill the application's pool, and the owner would have to queue behind them.
+        """
+        waiters = os.getpid(), loop, store_identity(self._kv), self._key
+        turn: Turn = _polling_turns.setdefault(waiters, new_turn)
+        return turn
 
     def _reserve(self, hold: Hold) -> bool:
         """Keep out the other threads and tasks that share this object, also after the key has expired."""
@@ -170,6 +181,21 @@ class BaseLock:
         return LockTimeout(
             f"the lock {self._name!r} was not free within {self._wait:g} s. The key {self._key!r} names its owner"
         )
+
+
+def waits_for_turn(deadline: float) -> Iterator[float]:
+    """Yield the seconds to wait for the turn to poll before each attempt, until a monotonic time."""
+    while (left := deadline - time.monotonic()) > 0:
+        yield min(LONGEST_WAIT_FOR_TURN, left)
+
+
+def polling_pauses(deadline: float) -> Iterator[float]:
+    """Yield the seconds to sleep before each attempt. The last attempt follows the monotonic time `deadline`."""
+    pause = FIRST_PAUSE
+    while (left := deadline - time.monotonic()) > pause:
+        yield random.uniform(pause / 2, pause)  # noqa: S311  spreads the processes
+        pause = min(2 * pause, LONGEST_PAUSE)
+    yield max(left, 0)
 
 
 def let_expire(locks: Iterable[BaseLock]) -> None:

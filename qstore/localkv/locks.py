@@ -9,7 +9,7 @@ from typing import Self
 
 from qstore.backends.database.cancellation import finish_if_cancelled
 from qstore.errors import LockLost, QstoreError
-from qstore.localkv.lock_state import BaseLock, Hold, log
+from qstore.localkv.lock_state import BaseLock, Hold, log, polling_pauses, waits_for_turn
 
 
 class Lock(BaseLock):
@@ -24,11 +24,19 @@ class Lock(BaseLock):
 
     def acquire(self) -> bool:
         """Take the lock, and renew it until `release`. Returns False if it was not free within `wait`."""
-        for pause in self._pauses():
-            time.sleep(pause)
-            if self._kv.exists(self._key):
-                continue
-            is_taken = self._take()
+        deadline = time.monotonic() + self._wait
+        is_taken = self._take_if_free()
+        if is_taken:
+            return True
+        turn = self._polling_turn(threading.Lock())
+        for timeout in waits_for_turn(deadline):
+            has_turn = turn.acquire(timeout=timeout)
+            if has_turn:
+                try:
+                    return self._poll(deadline)
+                finally:
+                    turn.release()
+            is_taken = self._take_if_free()
             if is_taken:
                 return True
         return False
@@ -60,7 +68,17 @@ class Lock(BaseLock):
                 raise
             log.warning("%s", lost)
 
-    def _take(self) -> bool:
+    def _poll(self, deadline: float) -> bool:
+        for pause in polling_pauses(deadline):
+            time.sleep(pause)
+            is_taken = self._take_if_free()
+            if is_taken:
+                return True
+        return False
+
+    def _take_if_free(self) -> bool:
+        if self._kv.exists(self._key):
+            return False
         hold = self._new_hold()
         try:
             is_reserved = self._reserve(hold)
@@ -116,11 +134,19 @@ class AsyncLock(BaseLock):
 
     async def acquire(self) -> bool:
         """As `Lock.acquire`. A cancelled call leaves no lock that is renewed."""
-        for pause in self._pauses():
-            await asyncio.sleep(pause)
-            if await self._kv.exists(self._key):
-                continue
-            is_taken = await self._take()
+        deadline = time.monotonic() + self._wait
+        is_taken = await self._take_if_free()
+        if is_taken:
+            return True
+        turn = self._polling_turn(asyncio.Lock(), asyncio.get_running_loop())
+        for timeout in waits_for_turn(deadline):
+            has_turn = await _acquire_within(turn, timeout)
+            if has_turn:
+                try:
+                    return await self._poll(deadline)
+                finally:
+                    turn.release()
+            is_taken = await self._take_if_free()
             if is_taken:
                 return True
         return False
@@ -148,7 +174,17 @@ class AsyncLock(BaseLock):
                 raise
             log.warning("%s", lost)
 
-    async def _take(self) -> bool:
+    async def _poll(self, deadline: float) -> bool:
+        for pause in polling_pauses(deadline):
+            await asyncio.sleep(pause)
+            is_taken = await self._take_if_free()
+            if is_taken:
+                return True
+        return False
+
+    async def _take_if_free(self) -> bool:
+        if await self._kv.exists(self._key):
+            return False
         hold = self._new_hold()
         is_reserved = self._reserve(hold)
         if not is_reserved:
@@ -201,3 +237,11 @@ class AsyncLock(BaseLock):
             hold.note_failed_release(error)
             return was_valid
         return was_valid and had_token
+
+
+async def _acquire_within(turn: asyncio.Lock, seconds: float) -> bool:
+    try:
+        async with asyncio.timeout(seconds):
+            return await turn.acquire()
+    except TimeoutError:
+        return False
