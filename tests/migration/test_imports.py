@@ -195,6 +195,20 @@ with qstore.{REPOSITORIES[store].__name__}.open("sqlite:///{path}", create={crea
     assert set(printed(script + LOADED, tmp_path).split()) <= {"asyncio"}
 
 
+def test_a_new_file_is_not_locked_while_alembic_is_imported(tmp_path: Path) -> None:
+    script = """
+import sys, qstore
+from qstore.migrate import lock
+
+def take_write_lock(connection, take=lock.take_write_lock):
+    print("alembic" in sys.modules)
+    take(connection)
+
+lock.take_write_lock = take_write_lock
+qstore.LocalKvRepository.open("data").close()"""
+    assert printed(script, tmp_path) == "True"
+
+
 def test_upgrade_of_an_up_to_date_store_does_not_load_alembic(tmp_path: Path) -> None:
     path = tmp_path / "transport.sqlite"
     open_store(path, "transport").close()
