@@ -242,7 +242,7 @@ def _committing(repository: Any, transaction: Any) -> Any:
                     transaction.rollback()
                     raise
                 transaction.commit()
-                return _committing(result, transaction) if name == "typed" else result
+                return _committing(result, transaction) if name in ("typed", "topic") else result
 
             return call
 

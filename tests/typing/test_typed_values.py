@@ -14,6 +14,7 @@ from qstore import (
     LocalKvRepository,
     LocalQueueRepository,
     ReceivedMessage,
+    TopicEntry,
     Worker,
 )
 
@@ -50,3 +51,21 @@ def test_async(tmp_path: Path) -> None:
             assert assert_type(message.payload, Mail) == Mail()
 
     asyncio.run(use())
+
+
+def test_topics(tmp_path: Path) -> None:
+    async def read() -> None:
+        async with AsyncLocalKvRepository.open(tmp_path) as kv:
+            topic = kv.topic("mails", Mail)
+            async for entry in topic.subscribe(after=0, wait=0):
+                assert assert_type(entry.value, Mail) == Mail()
+            with pytest.raises(InvalidInput):
+                await topic.publish("text")  # type: ignore[arg-type]
+
+    with LocalKvRepository.open(tmp_path) as kv:
+        topic = kv.topic("mails", Mail)
+        topic.publish(Mail())
+        assert assert_type(next(topic.subscribe(after=0)), TopicEntry[Mail]).id == topic.last_id()
+        with pytest.raises(InvalidInput):
+            topic.publish("text")  # type: ignore[arg-type]
+    asyncio.run(read())

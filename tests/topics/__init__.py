@@ -1,0 +1,1 @@
+"""Topics, in applications and under load."""
