@@ -10,6 +10,7 @@ from typing import Self
 from qstore.backends.database.cancellation import finish_if_cancelled
 from qstore.errors import LockLost, QstoreError
 from qstore.localkv.lock_state import BaseLock, Hold, log, polling_pauses, waits_for_turn
+from qstore.localkv.renewal_threads import renewal_threads
 
 
 class Lock(BaseLock):
@@ -95,7 +96,7 @@ class Lock(BaseLock):
                 return False
             if self._is_observed:
                 hold.show_to_observer()
-            threading.Thread(target=self._renew, args=(hold,), name="qstore lock", daemon=True).start()
+            renewal_threads().start(hold, self._renew)
         except QstoreError:  # nothing was written
             self._end_reservation(hold)
             raise
@@ -118,6 +119,7 @@ class Lock(BaseLock):
     def _end(self, hold: Hold) -> bool:
         """Delete the key if it has the token. Returns whether the lock was held until now."""
         was_valid = hold.is_valid
+        renewal_threads().cancel(hold)
         hold.note_released()
         self._end_reservation(hold)
         try:

@@ -7,11 +7,13 @@ import threading
 import time
 from contextlib import suppress
 from itertools import count, pairwise
+from typing import Any
 
 import pytest
 from sqlalchemy import event
 
-from qstore import AsyncLocalKvRepository, LocalKvRepository, LockLost, StoreBusy
+from qstore import AsyncLocalKvRepository, LocalKvRepository, Lock, LockLost, StoreBusy
+from qstore.localkv import renewal_threads
 from qstore.localkv.lock_state import Hold
 from tests.support.cli_runner import run
 from tests.support.conditions import wait_until
@@ -109,6 +111,48 @@ def test_renewals_and_the_release_need_no_connection_of_the_application(kv_engin
     assert not kv.exists(KEY)
 
 
+def test_only_a_lock_that_outlasts_the_delay_gets_a_thread(tmp_path, monkeypatch):
+    renewed, may_fire = [], threading.Event()
+    threads, run_timer = renewal_threads.RenewalThreads(), threading.Timer.run
+    monkeypatch.setattr(renewal_threads, "_of_process", lambda _: threads)
+    monkeypatch.setattr(renewal_threads, "DELAY", 0.01)
+    monkeypatch.setattr(threading.Timer, "run", lambda timer: may_fire.wait() and run_timer(timer))
+    monkeypatch.setattr(Lock, "_renew", lambda lock, _: renewed.append(lock))
+    with LocalKvRepository.open(tmp_path) as kv:
+        with kv.lock("short"):
+            pass
+        with kv.lock("long") as long:
+            may_fire.set()
+            wait_until(lambda: renewed)
+        with kv.lock("after the timer") as later:
+            wait_until(lambda: later in renewed)
+    assert renewed == [long, later]
+
+
+def renew_after_fork(ready, path):
+    is_renewing = threading.Event()
+    renewal_threads.DELAY = 600
+    with LocalKvRepository.open(path) as kv, kv.lock("parent", ttl=6000):
+        child = os.fork()
+        if child == 0:
+            try:
+                renewal_threads.DELAY = 0.01
+                lock: Any = kv.lock("child")
+                lock._renew = lambda _: is_renewing.set()
+                with lock:
+                    is_renewing.wait(50)
+            finally:
+                os._exit(int(not is_renewing.is_set()))
+        return os.waitpid(child, 0)[1]
+
+
+@pytest.mark.slow
+@only_unix("fork")
+def test_a_forked_child_does_not_rely_on_the_timer_of_its_parent(tmp_path):
+    with children((renew_after_fork, tmp_path)) as [parent]:
+        assert parent.result() == 0
+
+
 def test_a_waiter_only_reads(kv_engine, kv):
     statements = []
     event.listen(kv_engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
@@ -124,6 +168,7 @@ def test_an_interrupted_acquire_leaves_no_lock(kv, monkeypatch):
 
     lock = kv.lock("report", wait=0)
     with monkeypatch.context() as patch:
+        patch.setattr(renewal_threads, "_of_process", lambda _: renewal_threads.RenewalThreads())  # has no timer yet
         patch.setattr(threading.Thread, "start", interrupt)
         with pytest.raises(KeyboardInterrupt):
             lock.acquire()
