@@ -23,10 +23,11 @@ from qstore.repository.connections import engine_behind, needs_dedicated_pool, o
 
 MOST_CONNECTIONS = 3
 
-_Scope = tuple[int, asyncio.AbstractEventLoop | None]
-"""The process and the event loop in which the connections of a pool work."""
+_Scope = tuple[Engine, int, asyncio.AbstractEventLoop | None]
+"""The engine of a pool, and the process and the event loop in which its connections work."""
 
-_pools: WeakKeyDictionary[Engine, dict[_Scope, _SharedPool]] = WeakKeyDictionary()
+_POOLS = "_qstore_shared_pools"
+"""The attribute of an engine with its pools. A pool refers to its engine, so a global would keep both alive."""
 
 
 class _SharedPool:
@@ -130,18 +131,19 @@ class PoolShare:
 
 def _pool_of(engine: Engine) -> _SharedPool:
     engine = _original(engine)
-    pools = _pools.get(engine)
+    pools: dict[_Scope, _SharedPool] | None = vars(engine).get(_POOLS)
     if pools is None:
-        pools = _pools.setdefault(engine, {})
+        pools = vars(engine).setdefault(_POOLS, {})
         if not engine.dialect.is_async and backend_of(engine).can_disconnect:
             event.listen(engine, "engine_disposed", _close_with_engine)
-    scope = os.getpid(), asyncio.get_running_loop() if engine.dialect.is_async else None
+    scope = engine, os.getpid(), asyncio.get_running_loop() if engine.dialect.is_async else None
     return pools.get(scope) or pools.setdefault(scope, _SharedPool(engine, scope, pools))
 
 
 def _close_with_engine(engine: Engine) -> None:
     """Close the pool of this process now, or with its last user. A forked child leaves its parent's pool alone."""
-    shared = _pools.get(_original(engine), {}).get((os.getpid(), None))
+    engine = _original(engine)
+    shared = vars(engine).get(_POOLS, {}).get((engine, os.getpid(), None))
     if shared is None:
         return
     shared.stays_open = False
