@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from typing import Any, Literal
@@ -64,7 +65,8 @@ class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
                     )
             options["url"] = uri[len(_BEFORE_URL) :]
         self._keys = Keyspace(prefix=prefix, **options)
-        self._retry_locks: WeakValueDictionary[str, threading.Lock] = WeakValueDictionary()
+        self._retry_locks: WeakValueDictionary[tuple[int, str], threading.Lock] = WeakValueDictionary()
+        """By process id and key, because no thread of a forked child would release the lock of its parent."""
 
     @property
     @override
@@ -134,7 +136,7 @@ class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         outcome = self._try_hit(window_type, key, limit, expiry, amount)
         if outcome == "conflict":
             # Retry one thread at a time. Otherwise, each hit of a burst would make all other hits start again.
-            with self._retry_locks.setdefault(key, threading.Lock()):
+            with self._retry_locks.setdefault((os.getpid(), key), threading.Lock()):
                 while outcome == "conflict":
                     outcome = self._try_hit(window_type, key, limit, expiry, amount)
         return outcome == "counted"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from weakref import WeakValueDictionary, finalize
 
@@ -23,7 +24,8 @@ class LazyStore:
         self._durability = durability
         self._pool_size = pool_size
         self._kv: LocalKvRepository | None = None
-        self._opening = threading.Lock()
+        self._opening: dict[int, threading.Lock] = {}
+        """By process id, and made at the first use: `gunicorn --preload` forks and then lets gevent patch locks."""
         self._error: Exception | None = None
 
     @property
@@ -32,7 +34,7 @@ class LazyStore:
         if self._kv is not None:
             return self._kv
         earlier_error = self._error
-        with self._opening:
+        with self._opening.setdefault(os.getpid(), threading.Lock()):
             if self._kv is not None:
                 return self._kv
             if self._error is not None and self._error is not earlier_error:

@@ -1,8 +1,12 @@
 """The number of connections grows neither with the requests of a process nor with its locks."""
 
 import asyncio
+import gc
 import os
+import subprocess
+import sys
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack
 from typing import Any
@@ -93,6 +97,20 @@ def test_a_free_lock_opens_no_connection_after_the_first_time(kv_url):
                 pass
         assert len(connections.opened) == 2
     assert connections.open == 0
+
+
+@pytest.mark.parametrize("kv_url", [POSTGRESQL], indirect=True)
+def test_the_pool_of_locks_does_not_keep_a_dropped_engine_alive(kv_url):
+    engine, connections = create_engine(kv_url), []
+    event.listen(engine, "connect", lambda connection, _: connections.append(connection))
+    with LocalKvRepository(engine).lock("report"):
+        pass
+    for connection in connections:
+        connection.close()  # or the driver would warn
+    dropped = weakref.ref(engine)
+    del engine
+    gc.collect()
+    assert dropped() is None
 
 
 @on_servers
@@ -216,7 +234,7 @@ def test_requests_that_wait_for_the_first_connection_share_its_error(monkeypatch
 
     monkeypatch.setattr(shared_stores, "open_store", hang)
     store = shared_stores.store_at(make_url("postgresql+psycopg:///never_used"), "normal", 5)
-    monkeypatch.setattr(store, "_opening", CountingLock())
+    monkeypatch.setattr(store, "_opening", {os.getpid(): CountingLock()})
     with ThreadPoolExecutor(4) as threads:
         calls = [threads.submit(lambda: store.kv) for _ in range(4)]
     assert [type(call.exception()) for call in calls] == [StoreBusy] * 4
@@ -224,3 +242,24 @@ def test_requests_that_wait_for_the_first_connection_share_its_error(monkeypatch
     with pytest.raises(StoreBusy):
         _ = store.kv
     assert len(attempts) == 2
+
+
+PATCHED_AFTER_LOADING = """
+import sys
+from qstore.contrib.keyspace import Keyspace
+
+keys = Keyspace(prefix="cache:", url=sys.argv[1])
+
+import gevent.monkey
+
+gevent.monkey.patch_all()
+requests = [gevent.spawn(keys.values, ["key"]) for _ in range(2)]
+assert [request.get() for request in requests] == [[None], [None]]
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kv_url", [POSTGRESQL], indirect=True)
+def test_the_first_requests_succeed_if_gevent_patches_after_the_application_is_loaded(kv_url):
+    pytest.importorskip("gevent", reason="the extra test-all contains it")
+    subprocess.run([sys.executable, "-c", PATCHED_AFTER_LOADING, kv_url], check=True, timeout=60)
