@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from importlib import import_module
@@ -43,6 +44,28 @@ def lines(directory: Path, scale: Scale) -> Iterator[Line]:
                     yield slower(f"{operation}, {ours}", figures, ours, baseline, goal)
                 else:
                     yield missing(f"{operation}, {ours}", baseline, "a server is missing")
+        yield _lock_line(scale)
+
+
+def _lock_line(scale: Scale) -> Line:
+    """Compare the client's CPU time for taking and releasing a free lock with that of a `put`."""
+    url = postgres.database()
+    LocalKvRepository.open(url).close()
+    with disposed(create_engine(url)) as engine:
+        kv = LocalKvRepository(engine)
+
+        def lock(key):
+            with kv.lock(key):
+                pass
+
+        calls = {"lock": lock, "put": _of_localkv(kv)["put"]}
+        figures: dict[str, list[float]] = {name: [] for name in calls}
+        for _ in range(scale.of(15)):
+            for name, call in calls.items():
+                began = time.process_time()
+                _for_each_key(call)(len(KEYS))
+                figures[name].append((time.process_time() - began) / len(KEYS) * 1e6)
+    return slower("free lock, PostgreSQL, engine, client's CPU", figures, "lock", "put", at_most(4))
 
 
 def _for_each_key(call):
@@ -60,7 +83,7 @@ def _contenders(stack, directory):
         yield f"{name}, engine", _of_localkv(LocalKvRepository(stack.enter_context(disposed(create_engine(url)))))
     yield "Django", _of_cache(_django_cache(urls["PostgreSQL"]))
     if shutil.which("redis-server"):
-        yield "Redis", _of_cache(_redis(stack, directory / "redis"))
+        yield "Redis", _of_cache(start_redis(stack, directory / "redis"))
 
 
 def _of_localkv(kv):
@@ -83,7 +106,7 @@ def _django_cache(url):
     return import_module("django.core.cache").caches["default"]
 
 
-def _redis(stack, socket):
+def start_redis(stack, socket):
     command = ["redis-server", "--port", "0", "--unixsocket", socket, "--save", ""]
     server = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
     stack.callback(server.terminate)
