@@ -217,6 +217,26 @@ def test_each_outage_is_logged_once(engine, watcher, driver, caplog):
         assert subscriber.wait_for_end() == ["before", "during", "end"]
 
 
+@pytest.fixture
+def one_connection(engine):
+    """The URL of a MySQL account that may have one connection, so that the pool leaves none for the watcher."""
+    name = engine.url.database
+    mysql.rows(engine.url, f"CREATE USER {name} WITH MAX_USER_CONNECTIONS 1")
+    mysql.rows(engine.url, f"GRANT ALL ON {name}.* TO {name}")
+    yield engine.url.set(username=name, password="")
+    mysql.rows(engine.url, f"DROP USER {name}")
+
+
+@pytest.mark.mysql
+@pytest.mark.parametrize("database", ["mysql"])
+def test_a_refused_watcher_pauses_before_its_next_login(one_connection, watcher, monkeypatch):
+    monkeypatch.setattr("qstore.backends.database.watcher.ERROR_PAUSE", 600)
+    with disposed(create_engine(one_connection)) as engine, stores.localkv(engine) as kv:
+        while not watcher["failures"]:
+            assert list(kv.topic("room", str).subscribe(after=0, wait=0.5)) == []
+        assert watcher["failures"] <= 2  # the wake-up by the first reader can end the first pause
+
+
 @pytest.mark.parametrize(("database", "driver"), [("sqlite", "pysqlite"), ("sqlite", "aiosqlite"), *ON_SERVERS])
 def test_a_lasting_error_reaches_the_subscriber(engine, watcher, driver):
     subscriber = waiting_subscriber(engine, watcher, engine.url, driver)
