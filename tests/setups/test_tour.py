@@ -53,7 +53,7 @@ KEPT_TABLES = re.compile(
     r"|.*_activity_(attempts|calls|totals|workers)"  # the history
     r"|.*_transport_group\w+|.*_localqueue_(given_back|redeliver\w+)"  # the queues tidy these during later calls
 )
-KEPT_KEYS = re.compile(r"qstore:(result|schedule|schedule-message|cancelled|latest|sent|sent-by):.*")
+KEPT_KEYS = re.compile(r"qstore:(result|schedule|schedule-message|cancelled|latest|sent|sent-by|topic|entry):.*")
 TRAIL = re.compile(r"qstore:trail:.*")
 
 
@@ -99,7 +99,7 @@ def take_tour(setup, database, folder, caplog):
         app.expect()
         assert surprises(app, caplog) == []
         other = setup is databases.TwoTasks  # its second Tasks also runs a workflow
-        until_they_expire = {"starts": 6, "signals": 2 + other, "trails": 6 + other}
+        until_they_expire = {"starts": 6, "signals": 2 + other, "trails": 7 + other}
         assert leftovers(app) == until_they_expire
 
 
