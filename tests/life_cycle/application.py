@@ -19,7 +19,7 @@ from qstore import steps
 from qstore.calls.parking import Parked
 from qstore.calls.schedules.keys import first_due_keys
 from qstore.tasks.schedules.at_run_time import DueTicks
-from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES, REQUESTS, Database
+from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES, REQUESTS, Database, effects_topic
 from tests.life_cycle.workflow import Definition, Plan, Step, complete, perform
 
 TICK = 60
@@ -114,6 +114,7 @@ class Release:
         async def work(name: str) -> int:
             if session is not None:
                 await _result(session.execute(insert(EFFECTS).values(ref=message.ref, name=name)))
+                await _result(effects_topic(self.tasks, session).publish((message.ref, name)))
             plan.fail_at(name)
             return plan.token
 

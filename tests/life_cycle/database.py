@@ -36,6 +36,11 @@ REQUESTS = Table(
 """A new row sends the task that it names."""
 
 
+def effects_topic(tasks: qstore.Tasks, bind: Any) -> Any:
+    """Return the topic that gets an entry with each row of `EFFECTS`. The entries outlast each history."""
+    return tasks.stores.localkv(bind).topic("effects", tuple[str, str], ttl=3650 * DAY)
+
+
 @dataclass
 class Database:
     """`engine` is sync. `sessions` are those of the workers: with a `loop`, they are async."""

@@ -10,7 +10,7 @@ from sqlalchemy import Engine, select
 import qstore
 from qstore.explore.rows import steps
 from qstore.explore.rows.reading import Reader
-from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES
+from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES, effects_topic
 from tests.life_cycle.model import Model
 from tests.life_cycle.records import Call, Record
 from tests.life_cycle.workflow import brief, describe
@@ -74,6 +74,8 @@ class Rows:
         """When all calls have ended: their effects, their results and the keys."""
         with self._engine.connect() as connection:
             assert Counter(map(tuple, connection.execute(select(EFFECTS.c.ref, EFFECTS.c.name)))) == self._model.effects
+        entries = effects_topic(self._tasks, self._engine).subscribe(after=0, wait=0)
+        assert Counter(entry.value for entry in entries) == self._model.effects
         for call in self._model.having("succeeded"):
             if "keep_result" in call.task.options:
                 assert self._tasks[call.task.name].result(self._engine, call.ref) == call.result
