@@ -107,6 +107,13 @@ def write_keys(app, session, call):
     kv.purge_expired()
 
 
+def publish_entries(app, session, call):
+    """A connection locks the topic at once, and a session only during its commit."""
+    stores = app.tasks.stores
+    stores.localkv(session.connection()).topic("of the connection", str).publish(call.name)
+    stores.localkv(session).topic("of the session", str).publish(call.name)
+
+
 def all_in_state(method, **options):
     def apply(app, session, queue, calls):
         for state in dict.fromkeys(call.state for call in calls):
@@ -181,4 +188,5 @@ WRITES = {
         afterwards=lambda app, queue: app.repository(app.engine, queue).resume(),
     ),
     "localkv": Write(each(write_keys), reads_calls=False),
+    "topic": Write(each(publish_entries), reads_calls=False),
 }
