@@ -29,7 +29,7 @@ CORRECTED = {
 def test_names_calls_flags_results_and_examples_of_a_release_still_work(
     release: str, release_site: Path, checkout_site: Path, tmp_path: Path
 ) -> None:
-    for module in ("pandas", "matplotlib", "fastapi", "dogpile.cache", "flask_caching", "limits"):
+    for module in ("pandas", "matplotlib", "fastapi", "dogpile.cache", "flask_caching", "limits", "socketio"):
         pytest.importorskip(module, reason="the examples need the extra test-all")
     before, now = tmp_path / "release.json", tmp_path / "checkout.json"
     run_with(release_site, "tests.releases.programs", release_site, before, cwd=tmp_path)

@@ -31,6 +31,7 @@ PUBLIC: dict[str, tuple[str, ...] | None] = {
     "qstore.contrib.dogpile": ("QstoreBackend",),
     "qstore.contrib.flask_caching": ("QstoreCache",),
     "qstore.contrib.limits": ("QstoreStorage",),
+    "qstore.contrib.socketio": ("QstoreManager", "AsyncQstoreManager"),
     "qstore.autogenerate": ("include_name", "include_object"),
     "qstore.alembic_operations": (),  # generated revisions import it
 }

@@ -1,0 +1,235 @@
+"""Client managers of python-socketio, which pass events between processes. They need the extra `socketio`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import time
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from socketio import PubSubManager
+from socketio.async_pubsub_manager import AsyncPubSubManager
+from sqlalchemy import URL
+
+from qstore.backends import commit_writes, servers
+from qstore.backends.urls import Target, of_store, with_async_driver
+from qstore.common.validation import check_text
+from qstore.contrib.shared_stores import POOL_SIZE, LazyStore, store_at
+from qstore.errors import EntriesMissed, InvalidInput, InvalidType, UndecodableValue
+from qstore.localkv import AsyncLocalKvRepository, AsyncTopic, LocalKvRepository, Topic, TopicEntry
+from qstore.localkv.topics.layout import LONGEST_NAME
+
+_PREFIX = "socketio:"
+_TTL = 60
+_RETRY_DELAY = 2.0
+
+_log = logging.getLogger("qstore.socketio")
+
+
+@dataclass(frozen=True)
+class _Emitted:
+    """The value of an entry: a message of python-socketio as JSON, and the epoch seconds at which it was emitted."""
+
+    at: float
+    message: str
+
+
+class _Cursor:
+    """How far a server has read its topic.
+
+    python-socketio starts to listen when the first client connects, and does not wait for the listener. So the entries
+    that exist at the first read can already be meant for that client. The cursor recognizes these by their time.
+    """
+
+    def __init__(self, topic: str) -> None:
+        self.after = 0
+        self._topic = topic
+        self._started_at = time.time()
+        self._first_last_id: int | None = None
+
+    def note_last_id(self, last_id: int) -> None:
+        """Remember which entries existed at the first read."""
+        if self._first_last_id is None:
+            self._first_last_id = last_id
+
+    def advance(self, entry: TopicEntry[_Emitted]) -> None:
+        """Move to an entry."""
+        self.after = entry.id
+
+    def is_for_clients(self, entry: TopicEntry[_Emitted]) -> bool:
+        """Return whether an entry was emitted after the first client connected."""
+        return entry.id > (self._first_last_id or 0) or entry.value.at >= self._started_at
+
+    def recover(self, error: Exception) -> float:
+        """Move past the entries that an error is about. Returns the seconds to wait before the next read."""
+        if isinstance(error, EntriesMissed):
+            were_before_start = self.after <= error.resume_after <= (self._first_last_id or 0)
+            if not were_before_start:
+                _log.warning("topic %r: events have expired before this server could send them", self._topic)
+            self.after = error.resume_after
+            return 0
+        if isinstance(error, UndecodableValue) and error.id is not None:
+            _log.warning("%s. The entry is skipped", error)
+            self.after = error.id
+            return 0
+        _log.warning("topic %r: cannot read events, trying again in %g s: %s", self._topic, _RETRY_DELAY, error)
+        return _RETRY_DELAY
+
+
+class QstoreManager(PubSubManager):  # type: ignore[misc]  # python-socketio has no types
+    """The `client_manager` of a `socketio.Server` or of Flask-SocketIO. It connects at its first use.
+
+    Args:
+        url: A SQLite file of the managers' own, or the URL of a database on a server that has the localkv.
+        localkv: A repository on an engine, in place of `url`.
+        pooled: Whether the URL leads to PgBouncer.
+        channel: Managers with the same channel get each other's events.
+        write_only: Only emit, as in a worker.
+        logger: As in python-socketio.
+        json: As in python-socketio: the JSON module of a manager without a server.
+    """
+
+    name = "qstore"
+
+    def __init__(
+        self,
+        url: Target | None = None,
+        *,
+        localkv: LocalKvRepository | None = None,
+        pooled: bool = False,
+        channel: str = "socketio",
+        write_only: bool = False,
+        logger: logging.Logger | None = None,
+        json: Any = None,
+    ) -> None:
+        super().__init__(channel=channel, write_only=write_only, logger=logger, json=json)
+        _check_one_store(url, localkv)
+        self._topic_name = _topic_name(channel)
+        self._store: LocalKvRepository | LazyStore
+        if localkv is None:
+            self._store = store_at(of_store(url or "", "localkv", pooled=pooled), "normal", POOL_SIZE)
+        elif isinstance(localkv, LocalKvRepository):
+            self._store = localkv
+        else:
+            raise InvalidType.of("localkv", localkv, "a sync LocalKvRepository")
+        commit_writes.listen()  # the first topic would otherwise add the listeners while other threads commit
+
+    def initialize(self) -> None:
+        """Start to listen. The server calls this when its first client connects."""
+        is_patched = socket.socket.__module__ != "socket"
+        if self.server.async_mode != "threading" and not is_patched:
+            raise InvalidInput(
+                "async_mode",
+                f"found {self.server.async_mode!r} without monkey patching, so waiting for events would block the"
+                " server. Patch the standard library before all other imports, or pass async_mode='threading'",
+            )
+        self._cursor = _Cursor(self._topic_name)
+        super().initialize()
+
+    def _topic(self) -> Topic[_Emitted]:
+        kv = self._store.kv if isinstance(self._store, LazyStore) else self._store
+        return kv.topic(self._topic_name, _Emitted, ttl=_TTL)
+
+    def _publish(self, data: dict[str, Any]) -> None:
+        self._topic().publish(_Emitted(time.time(), self.json.dumps(data)))
+
+    def _listen(self) -> Iterator[str]:
+        cursor = self._cursor
+        while True:
+            try:
+                topic = self._topic()
+                cursor.note_last_id(topic.last_id())
+                for entry in topic.subscribe(after=cursor.after):
+                    cursor.advance(entry)
+                    if cursor.is_for_clients(entry):
+                        yield entry.value.message
+                return  # the repository was closed
+            except Exception as error:  # noqa: BLE001  python-socketio would call this again without a pause
+                time.sleep(cursor.recover(error))
+
+
+class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-socketio has no types
+    """The `client_manager` of a `socketio.AsyncServer`. It has the arguments of `QstoreManager`.
+
+    With a `url`, it opens a store of its own at its first use.
+    """
+
+    name = "qstore"
+
+    def __init__(
+        self,
+        url: Target | None = None,
+        *,
+        localkv: AsyncLocalKvRepository | None = None,
+        pooled: bool = False,
+        channel: str = "socketio",
+        write_only: bool = False,
+        logger: logging.Logger | None = None,
+        json: Any = None,
+    ) -> None:
+        super().__init__(channel=channel, write_only=write_only, logger=logger, json=json)
+        _check_one_store(url, localkv)
+        self._topic_name = _topic_name(channel)
+        self._store: AsyncLocalKvRepository | URL
+        if localkv is None:
+            self._store = of_store(with_async_driver(url or ""), "localkv", pooled=pooled)
+        elif isinstance(localkv, AsyncLocalKvRepository):
+            self._store = localkv
+        else:
+            raise InvalidType.of("localkv", localkv, "an AsyncLocalKvRepository")
+        self._owns_store = localkv is None
+        self._opening = asyncio.Lock()
+        self.thread: asyncio.Task[None] | None = None  # python-socketio keeps the listener here
+        commit_writes.listen()  # the first topic would otherwise add the listeners while other threads commit
+
+    def initialize(self) -> None:
+        """Start to listen. The server calls this when its first client connects."""
+        self._cursor = _Cursor(self._topic_name)
+        super().initialize()
+
+    async def close(self) -> None:
+        """Stop listening, and close the store that the manager has opened. A `localkv` of yours stays open."""
+        if self.thread is not None:
+            self.thread.cancel()
+            await asyncio.wait([self.thread])
+        if self._owns_store and not isinstance(self._store, URL):
+            await self._store.close()
+
+    async def _topic(self) -> AsyncTopic[_Emitted]:
+        async with self._opening:
+            if isinstance(self._store, URL):
+                # On a server, autogenerate would leave a table that is created here out of the application's revision.
+                create = not servers.is_of_server(self._store)
+                self._store = await AsyncLocalKvRepository.open(self._store, create=create, durability="normal")
+            return self._store.topic(self._topic_name, _Emitted, ttl=_TTL)
+
+    async def _publish(self, data: dict[str, Any]) -> None:
+        topic = await self._topic()
+        await topic.publish(_Emitted(time.time(), self.json.dumps(data)))
+
+    async def _listen(self) -> AsyncIterator[str]:
+        cursor = self._cursor
+        while True:
+            try:
+                topic = await self._topic()
+                cursor.note_last_id(await topic.last_id())
+                async for entry in topic.subscribe(after=cursor.after):
+                    cursor.advance(entry)
+                    if cursor.is_for_clients(entry):
+                        yield entry.value.message
+                return  # the repository was closed
+            except Exception as error:  # noqa: BLE001  python-socketio would call this again without a pause
+                await asyncio.sleep(cursor.recover(error))
+
+
+def _check_one_store(url: object, localkv: object) -> None:
+    if (url is None) == (localkv is None):
+        found = "neither" if url is None else "both"
+        raise InvalidInput("url", f"expected the argument url or localkv, found {found}")
+
+
+def _topic_name(channel: str) -> str:
+    return _PREFIX + check_text("channel", channel, at_most=LONGEST_NAME - len(_PREFIX))
