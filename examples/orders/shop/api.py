@@ -7,7 +7,7 @@ from uuid import uuid4
 from fastapi import HTTPException, status
 
 from qstore import write_session
-from shop import exports, transfers, workflows
+from shop import exports, live, transfers, workflows
 from shop.answers import ClientsId, NewOrder, OrderShown, new_app
 from shop.database import Session
 from shop.models import Order
@@ -17,6 +17,7 @@ __all__ = ["app"]
 
 app = new_app()
 app.include_router(exports.router)
+app.include_router(live.router)
 app.include_router(transfers.router)
 app.include_router(workflows.router)
 

@@ -7,7 +7,7 @@ from uuid import uuid4
 from fastapi import HTTPException, status
 
 from qstore import async_write_session
-from shop import exports, transfers
+from shop import exports, live, transfers
 from shop.answers import ClientsId, NewOrder, OrderShown, new_app
 from shop.database import AsyncSession
 from shop.models import Order
@@ -17,6 +17,7 @@ __all__ = ["app"]
 
 app = new_app()
 app.include_router(exports.router)
+app.include_router(live.router)
 app.include_router(transfers.router)
 
 

@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session
 
 from qstore import current_message, steps
 from shop.answers import OrderShown
+from shop.database import engine
 from shop.models import Balance, Charge, Order, tasks
 
 __all__ = ["charge", "close_month", "collect_transfer", "export_orders", "record_balance", "ship_express", "tasks"]
@@ -21,12 +22,21 @@ EXPRESS_CENTS = 900
 
 COURIER_CITIES = ("Berlin", "Hamburg")
 
+charged_orders = tasks.stores.localkv(engine).topic("charged", OrderShown)
+
+
+def show_live(session: Session, order_id: str) -> None:
+    """Publish an order to the open pages of `/live`. They get it only if the session commits."""
+    order = session.get_one(Order, order_id)
+    charged_orders.within(session).publish(OrderShown.of(order))
+
 
 @tasks.task(queue="orders", group="customer", max_attempts=20, retry_delay=5)
 def charge(session: Session, customer: str, order_id: str, cents: int) -> None:
     """Charge an order exactly once. The orders of a customer are charged one after the other."""
     logger.info("charging %r for the order %s", customer, order_id)
     session.add(Charge(order_id=order_id, cents=cents))
+    show_live(session, order_id)
 
 
 @tasks.task(queue="reports", atomic=False)
@@ -35,6 +45,7 @@ def collect_transfer(session: Session, order_id: str, cents: int) -> None:
     steps.run("invoice", logger.info, "sending the invoice for the order %s", order_id)
     steps.wait("payment", f"paid:{order_id}", timeout=timedelta(days=14))
     session.add(Charge(order_id=order_id, cents=cents))  # commits with the ack, so exactly once
+    show_live(session, order_id)
 
 
 class NoCourierError(Exception):
