@@ -25,7 +25,6 @@ from threading import Barrier, Event
 from sqlalchemy import NullPool, create_engine, func, make_url, select, text
 from sqlalchemy.exc import OperationalError
 
-from qstore import LocalKvRepository
 from tests.keys.burst_application import counters, metadata
 from tests.support import mysql, postgres
 from tests.support.conditions import wait_until
@@ -105,8 +104,6 @@ class Visitor:
 def empty_database(database, directory):
     """Yield the URL of a database without tables."""
     if database == "sqlite":
-        for name in ("cache", "locks"):  # on a busy machine, processes that wait for another to create them time out
-            LocalKvRepository.open(f"{directory}/{name}.sqlite").close()
         yield make_url(f"sqlite:///{directory}/application.sqlite")
         return
     server = mysql if database == "mysql" else postgres
