@@ -14,7 +14,7 @@ from threading import Event, Thread
 from types import SimpleNamespace
 
 import pytest
-from sqlalchemy import create_engine, inspect, text
+from sqlalchemy import create_engine, inspect, make_url, text
 
 pytest.importorskip("socketio", reason="the extra test-all contains it")
 
@@ -34,6 +34,11 @@ from tests.support.systems import only_unix
 pytestmark = pytest.mark.slow
 
 TOPIC = "socketio:socketio"
+
+
+def for_any_driver(url):
+    """Drop an option that only PyMySQL knows."""
+    return make_url(url).difference_update_query(["ssl_disabled"]).render_as_string(hide_password=False)
 
 
 class Listener:
@@ -93,7 +98,7 @@ def async_listener(url):
             listener.record(message)
 
     async def serve():
-        manager = Manager(url)
+        manager = Manager(for_any_driver(url))
         socketio.AsyncServer(async_mode="asgi", client_manager=manager)
         manager.initialize()
         started.set()
@@ -259,7 +264,14 @@ def test_gevent_without_monkey_patching_is_refused(tmp_path):
 def server_process(kind, url):
     """Start a server, and yield its address."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        command = [sys.executable, "-m", "tests.topics.socketio_servers", kind, url, str(listener.fileno())]
+        command = [
+            sys.executable,
+            "-m",
+            "tests.topics.socketio_servers",
+            kind,
+            for_any_driver(url),
+            str(listener.fileno()),
+        ]
         with subprocess.Popen(command, cwd=ROOT, pass_fds=[listener.fileno()]) as process:
             try:
                 yield f"http://127.0.0.1:{listener.getsockname()[1]}"
