@@ -49,6 +49,7 @@ nav:
           - stores.md
           - keys.md
           - caches.md
+          - topics.md
           - coming-from-redis.md
           - migrations.md
           - notebooks.md

@@ -33,6 +33,9 @@ from tests.support.programs import run
 INSTALLATION = ("git clone ", "pip ", "python3 -m venv ", ".venv/bin/")
 """Commands that need a network or a clone. CI runs them."""
 
+SERVERS = ("uvicorn ", "gunicorn ")
+"""Commands that do not end. `test_chats.py` runs them."""
+
 WORK = """
 import sys
 from qstore import AsyncWorker, Worker
@@ -78,6 +81,7 @@ LIBRARIES = {
     "keys": ["dogpile.cache", "flask_caching", "flask_limiter"],
     "monitoring": ["prometheus_client", "opentelemetry.trace", "sentry_sdk"],
     "notebooks": ["pandas", "matplotlib"],
+    "topics": ["socketio"],
 }
 """What the code of a page needs besides the extra `test`."""
 
@@ -164,7 +168,7 @@ def _commands(block: Block) -> list[str]:
 
 def _run_command(command: str) -> int:
     """Run a shell command. Returns its exit code."""
-    if command.startswith(INSTALLATION):
+    if command.startswith(INSTALLATION + SERVERS):
         return 0
     words = shlex.split(os.path.expandvars(command), comments=True)
     if words[:2] == ["qstore", "work"]:
