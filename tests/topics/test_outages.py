@@ -4,6 +4,7 @@ import asyncio
 import socket
 import subprocess
 import sys
+import time
 from collections import Counter
 from concurrent.futures import Future
 from contextlib import closing
@@ -11,7 +12,7 @@ from threading import Thread
 from unittest import mock
 
 import pytest
-from sqlalchemy import MetaData, create_engine
+from sqlalchemy import MetaData, create_engine, event
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import qstore
@@ -67,8 +68,9 @@ def watcher(monkeypatch):
         return outcome
 
     def counted_failure(feeds, error):
+        has_readers = feeds.has_readers  # the watcher of an earlier test can fail when its database is dropped
         note_failure(feeds, error)
-        counts["failures"] += 1
+        counts["failures"] += has_readers
 
     monkeypatch.setattr(Feeds, "poll", counted_poll)
     monkeypatch.setattr(Feeds, "note_failure", counted_failure)
@@ -232,6 +234,7 @@ def one_connection(engine):
 def test_a_refused_watcher_pauses_before_its_next_login(one_connection, watcher, monkeypatch):
     monkeypatch.setattr("qstore.backends.database.watcher.ERROR_PAUSE", 600)
     with disposed(create_engine(one_connection)) as engine, stores.localkv(engine) as kv:
+        event.listen(engine, "do_connect", lambda *_: time.sleep(0.05))  # the subscriber is back during each login
         while not watcher["failures"]:
             assert list(kv.topic("room", str).subscribe(after=0, wait=0.5)) == []
         assert watcher["failures"] <= 2  # the wake-up by the first reader can end the first pause
