@@ -14,10 +14,9 @@ from typing_extensions import override
 from qstore.contrib.keyspace import Keyspace
 from qstore.contrib.pickles import OUTDATED, note_outdated
 from qstore.errors import InvalidInput
+from qstore.localkv.arguments import FLASK_CACHE_PREFIX
 
 Timeout = int | timedelta | None
-
-DEFAULT_PREFIX = "flask_cache_"
 
 
 class _Serializer(RedisSerializer):
@@ -45,14 +44,14 @@ class QstoreCache(BaseCache):
         self,
         default_timeout: int = 300,
         ignore_delete_many_errors: bool = False,
-        prefix: str = DEFAULT_PREFIX,
+        prefix: str = FLASK_CACHE_PREFIX,
         *,
         key_prefix: str | None = None,
         **options: Any,
     ) -> None:
         super().__init__(default_timeout)
         self.ignore_delete_many_errors = ignore_delete_many_errors  # Flask-Caching 2.4 has no such argument
-        if key_prefix and prefix not in (DEFAULT_PREFIX, key_prefix):
+        if key_prefix and prefix not in (FLASK_CACHE_PREFIX, key_prefix):
             raise InvalidInput("key_prefix", "expected only one of key_prefix and prefix, which mean the same")
         self._keys = Keyspace(prefix=key_prefix or prefix, **options)
 

@@ -17,6 +17,9 @@ LONGEST_KEY = 512
 OWN_PREFIX = "qstore:"
 """Locks and tasks keep their keys under this prefix."""
 
+FLASK_CACHE_PREFIX = "flask_cache_"
+"""The default prefix of the back end for Flask-Caching. Views treat it as if it ended with a separator."""
+
 LARGEST_VALUE = 16 * 1024 * 1024
 
 LARGEST_PORTABLE_VALUE = 24_576

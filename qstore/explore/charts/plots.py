@@ -11,7 +11,7 @@ from matplotlib.ticker import MaxNLocator
 
 from qstore.common.escaping import escape
 from qstore.explore.rows.aggregates import EDGES
-from qstore.explore.summary import Summary
+from qstore.explore.summary import Summary, size
 
 COLOURS = {
     "ready": "#0072B2",
@@ -25,6 +25,8 @@ COLOURS = {
     "dead": "#F0E442",
 }
 """The colour of each state, in drawing order."""
+
+_UNITS = (("GiB", 1024**3), ("MiB", 1024**2), ("KiB", 1024), ("bytes", 1))
 
 
 def depth(summaries: Sequence[Summary], ax: Axes | None) -> Axes:
@@ -48,6 +50,39 @@ def groups(shown: Sequence[tuple[str, str, int]], total: int, ax: Axes | None) -
     scope = f"the {len(shown):,} largest of {total:,} groups" if total > len(shown) else "each group"
     ax.set_title(f"Messages in {scope}, by state", loc="left")
     return ax
+
+
+def prefixes(start: str, shown: Sequence[Mapping[str, Any]], ax: Axes | None) -> Axes:
+    """Draw a bar for each prefix with the size of its values, and name its numbers of keys. `start`: their parent."""
+    ax = _axes(ax, len(shown))
+    largest = max([record["size"] for record in shown], default=0)
+    unit, bytes_per_unit = next((unit for unit in _UNITS if largest >= unit[1]), _UNITS[-1])
+    lengths = [record["size"] / bytes_per_unit for record in shown]
+    places = range(len(shown))
+    ax.barh(places, lengths, color=COLOURS["ready"])
+    for place, length, record in zip(places, lengths, shown, strict=True):
+        ax.annotate(_prefix_label(record), (length, place), xytext=(4, 0), textcoords="offset points", va="center")
+    ax.set_yticks(list(places), [_prefix_name(start, record) for record in shown], parse_math=False, usetex=False)
+    ax.invert_yaxis()
+    ax.set_xlim(0, max([*lengths, 1]) * 2.2)  # room for the label of the longest bar
+    ax.set_xlabel(f"size of the values in {unit}")
+    ax.spines[["top", "right", "left"]].set_visible(False)
+    ax.tick_params(axis="y", length=0)
+    scope = f"after {_short(escape(start))}" if start else "of the keys"
+    ax.set_title(f"The largest prefixes {scope}", loc="left", parse_math=False, usetex=False)
+    if not shown:
+        ax.text(0.5, 0.5, "no keys", transform=ax.transAxes, ha="center", va="center")
+    return ax
+
+
+def _prefix_name(start: str, record: Mapping[str, Any]) -> str:
+    name = _short(escape(record["prefix"].removeprefix(start))) or "(no further part)"
+    return f"{escape(record['store'])}: {name}" if "store" in record else name
+
+
+def _prefix_label(record: Mapping[str, Any]) -> str:
+    label = f"{size(record['size'])} in {record['rows']:,} key{'s' * (record['rows'] != 1)}"
+    return f"{label}, {record['without_expiry']:,} without expiry" if record["without_expiry"] else label
 
 
 def _states_in_group(state: str, messages: int) -> dict[str, int]:

@@ -42,6 +42,8 @@ class Reads(NamedTuple):
     """Epoch microseconds as a time in an SQL view."""
     group_id: str = "group_id"
     """The group id as a text in an SQL view."""
+    without_id: str = "rtrim({0}, '0123456789')"
+    """The key of a topic's entry, up to and including its last colon."""
     clock: str = ""
     """A query for the server's time in epoch seconds."""
     schema: str = ""
@@ -149,6 +151,7 @@ _MYSQL = Reads(
     length="octet_length({0})",
     timestamp=from_microseconds("{0}"),
     group_id=exact("group_id"),
+    without_id="left({0}, char_length({0}) - char_length(substring_index({0}, ':', -1)))",
     clock=f"SELECT {MYSQL_NOW}",
     schema=f"""SELECT {MYSQL_NOW}, sum(crc32(concat(table_name, '.', column_name)))
       FROM information_schema.columns WHERE {_IN_SCHEMA}""",
