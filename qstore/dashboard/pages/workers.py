@@ -16,12 +16,17 @@ def workers(context: RequestContext) -> str:
     alive = [each for each in found if each["is_alive"]]
     ended = sorted((each for each in found if not each["is_alive"]), key=lambda each: each["seen_at"], reverse=True)
     served = {name for each in alive for name in each["queues"]}
+    once_served = {name for worker in ended for name in worker["queues"]}
+
+    def is_used(queue: str) -> bool:
+        return queue in once_served or bool(view.browse.messages(queue, most=1).rows)
+
     return render(
         "workers.html",
         context,
         "workers",
         workers=alive + ended[:MOST_ENDED],
         left_out=len(ended[MOST_ENDED:]),
-        unserved=[name for name in view.queues if name not in served],
+        unserved=[name for name in view.queues if name not in served and is_used(name)],
         has_activity=view.activity.exists,
     )
