@@ -70,6 +70,7 @@ def test_a_parked_call_says_what_it_waits_for_and_is_no_fault(engine):
         assert reason in get("calls").text
         page = get(f"call?ref={call.ref}")
         assert reason in page.text
+        assert "Attemptsnone since its last step" in page.text
         assert not any("action=re" in form for form in page.forms)
 
 
