@@ -44,9 +44,10 @@ def asgi(
             `"write"`, or None to refuse the request with 403. For another answer, such as a redirect to your login, it
             raises an `HTTPException`.
         naming: Show only the stores of one mount: pass `stores.naming`. By default, all stores are shown.
-        show_payloads: False hides payloads, the values of keys and signals, and tracebacks. Of a call, it hides the
-            arguments, the results, the note of its progress and the keys of its limits, and it refuses a search in
-            arguments. It cuts an error where that quotes SQL parameters, a row of PostgreSQL or an input of pydantic.
+        show_payloads: False hides payloads, the values of keys and signals, the owners of locks, and tracebacks. Of a
+            call, it hides the arguments, the results, the note of its progress and the keys of its limits, and it
+            refuses a search in arguments. It cuts an error where that quotes SQL parameters, a row of PostgreSQL or an
+            input of pydantic.
             It does not hide any other text of an error, nor kinds, group ids, or the names of steps, signals and keys,
             which include the `unique=` keys of tasks.
 

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
 from qstore.explore import View
+from qstore.explore.rows.key_usage import Record
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.runtime_schedules import without_schedules
 from qstore.explore.rows.task_queues import task_queues
 from qstore.explore.rules.records import Problem
 from qstore.formats.naming import Naming
+from qstore.stores import LOCALKV
 
 
 @dataclass(frozen=True)
@@ -19,6 +23,18 @@ class Checkup:
 
     findings: list[Problem]
     age: float
+
+
+@dataclass(frozen=True)
+class KeyCount:
+    """What a localkv holds below a prefix, or the `error` of the count. `age` is in seconds."""
+
+    prefixes: Sequence[Record] = ()
+    total: Record = field(default_factory=dict)
+    topics: Sequence[Record] = ()
+    topic_count: int = 0
+    error: str | None = None
+    age: float = 0.0
 
 
 class Words(NamedTuple):
@@ -45,6 +61,8 @@ class RequestContext:
     """The file, directory or URL, for titles and for PLACE in commands. It never has a password."""
     naming: Naming | None = None
     """The mount that the dashboard shows. None: all stores of the place."""
+    count_keys: Callable[[str, str], KeyCount | None] = lambda *_: None
+    """Takes the name of a localkv and a prefix. Returns None while their first count runs in the background."""
 
     @cached_property
     def task_queues(self) -> set[str]:
@@ -60,3 +78,9 @@ class RequestContext:
         if self.has_calls(queue):
             return Words("call", "task", "arguments", "retry")
         return Words("message", "kind", "payload", "redrive")
+
+
+def localkv_of(view: View, name: str, *, show_payloads: bool) -> Reader:
+    """Return a reader of a localkv. If payloads are hidden, it leaves out the keys that contain keys of schedules."""
+    [place] = [place for place in view.places if place.store == LOCALKV.name and place.name == name]
+    return Reader(place) if show_payloads else without_schedules(Reader(place))

@@ -31,8 +31,8 @@ class WsgiDashboard:
         return response(environ, start_response)
 
     def close(self, timeout: float | None = None) -> None:
-        """Wait for a run of `doctor` in the background. Nothing else stays open between two requests."""
-        self._site.checkups.wait(timeout)
+        """Wait for `doctor` and for counts of keys in the background. Nothing else stays open between two requests."""
+        self._site.wait_for_threads(timeout)
 
     def _respond(self, environ: WSGIEnvironment) -> Response:
         request = Request(environ, populate_request=False)

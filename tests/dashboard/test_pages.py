@@ -115,17 +115,27 @@ def test_pages_say_how_to_add_a_missing_store(tmp_path):
     metadata, engine = MetaData(), qstore.open_engine(tmp_path / "app.sqlite")
     qstore.mount(metadata, stores=["localqueue"])
     metadata.create_all(engine)
-    pages = crawl(engine)
+    with browsing(engine) as visit:
+        assert all("--store activity" in visit(address).text for address in ("failures", "workers"))
+        assert "There is no localkv" in visit("keys").text
+    assert not crawl(engine)["queue?name=localqueue"].forms
     engine.dispose()
-    assert all("--store activity" in pages[address].text for address in ("failures", "workers"))
-    assert "There is no localkv" in pages["keys"].text
-    assert not pages["queue?name=localqueue"].forms
 
 
 def test_pages_about_queues_say_that_a_file_has_only_keys(tmp_path):
     qstore.LocalKvRepository.open(tmp_path / "localkv.sqlite").close()
-    pages = crawl(tmp_path / "localkv.sqlite")
-    assert all("There is no queue here" in pages[address].text for address in ("./", "failures", "workers"))
+    with browsing(tmp_path / "localkv.sqlite") as visit:
+        assert all("There is no queue here" in visit(address).text for address in ("./", "failures", "workers"))
+
+
+def test_workers_warns_only_about_queues_that_are_used(empty_engine):
+    metadata = MetaData()
+    stores = qstore.mount(metadata, stores=["activity"], queues=["served", "waiting", "unused"])
+    metadata.create_all(empty_engine)
+    qstore.Worker(stores.localqueue(empty_engine, name="served"), print).drain()
+    stores.localqueue(empty_engine, name="waiting").send({})
+    with browsing(empty_engine) as visit:
+        assert "No worker is alive for served, waiting." in visit("workers").text
 
 
 @pytest.mark.slow
