@@ -7,13 +7,13 @@ import logging
 import random
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from decimal import Decimal
 
 from sqlalchemy import Engine
 from sqlalchemy.orm import sessionmaker
 
-from qstore import Worker, open_engine, write_session
+from qstore import LockLost, Worker, open_engine, write_session
 from qstore.demo import shop
 
 CUSTOMERS = [
@@ -85,6 +85,10 @@ def running_shop(path: str) -> Iterator[Engine]:
         customers = Customers()
         customers.order(engine, FIRST_ORDERS)
         customers.make_requests(engine)
+        with write_session(engine) as session:
+            shop.cache_pages(session)
+        stack.enter_context(suppress(LockLost))  # a visitor can break the lock, and the machine can be suspended
+        stack.enter_context(shop.tasks.stores.localkv(engine).lock("import-prices"))
         logger = logging.getLogger("qstore.worker")
         stack.callback(logger.setLevel, logger.level)
         logger.setLevel(logging.CRITICAL)  # the failures are intended, and the dashboard shows them

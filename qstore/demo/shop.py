@@ -49,6 +49,13 @@ class BankUnavailable(Exception):
 tasks = Tasks(Base, queues=["mails", "accounting", "shipping"], ordered_queues=["orders"])
 
 
+def cache_pages(session: Session) -> None:
+    """Fill a cache as Flask-Caching does. The pages of the products lack an expiry, so they would stay for ever."""
+    kv = tasks.stores.localkv(session)
+    kv.put_many({f"flask_cache_view//products/{number}": b"<p>A product</p>" * 250 for number in range(1, 201)})
+    kv.put_many({f"flask_cache_view//search/{word}": b"<p>A hit</p>" * 400 for word in ("pear", "plum")}, ttl=3600)
+
+
 def place_order(session: Session, customer: str, email: str, country: str, amount: Decimal) -> None:
     """Write an order and its message in one transaction."""
     order = Order(customer=customer, email=email, country=country)
@@ -65,6 +72,7 @@ def charge(session: Session, customer: str, order_id: int, amount: Decimal) -> N
     ask_bank(customer, amount)
     order = session.get_one(Order, order_id)
     order.paid = True
+    tasks.stores.localkv(session).topic("paid-orders", int, ttl=600).publish(order_id)
     send_receipt.send(session, to=order.email, order_id=order_id)
     write_invoice.send(session, order_id=order_id, country=order.country, amount=amount)
     update_crm.send(session, customer=customer)

@@ -30,7 +30,7 @@ def test_the_example_notebook_runs_from_top_to_bottom(tmp_path: Path) -> None:
     texts = "\n".join(str(each.get("text", each.get("data", {}).get("text/plain", ""))) for each in outputs)
     for state in ("in flight", "is delayed", "worker-that-died", "is ready", "does not exist", "is live"):
         assert state in texts
-    assert sum("image/png" in each.get("data", {}) for each in outputs) == 5
+    assert sum("image/png" in each.get("data", {}) for each in outputs) == 6
     tables = [each.data["text/html"] for each in outputs if "text/html" in each.get("data", {})]
     assert 'return order["customer"]' in texts
     assert re.search(r"\b([1-9]\d*) of \1 messages are back", texts)
@@ -42,5 +42,8 @@ def test_the_example_notebook_runs_from_top_to_bottom(tmp_path: Path) -> None:
     assert re.search(r"\n1 +(\d+\.\d+ +){3}\d+\.\d+\n", texts), "order 1 has a duration for each of its four steps"
     assert re.search(r"\n4 +(\d+\.\d+ +){2}NaN +NaN\n", texts), "order 4 still waits for its signal"
     assert re.search(r"crm.* +0 +[1-9] +\d{4}-\d\d-\d\d ", texts), "calls wait under a limit, since a known time"
+    assert re.search(r"flask_cache_view//products/ +200 +800000 +0 +200\n", texts), "these keys have no expiry"
+    assert "import-prices" in texts
+    assert "paid-orders" in texts
     assert any("View of " in table for table in tables)
     assert list(tmp_path.iterdir()) == []
