@@ -46,7 +46,7 @@ nav:
   - Guides:
       - The data layer:
           - models.md
-          - stores.md
+          - queues.md
           - keys.md
           - caches.md
           - topics.md
@@ -79,7 +79,7 @@ nav:
   - How it works:
       - leases.md
       - replay.md
-      - locks.md
+      - open-transactions.md
   - Reference:
       - concepts.md
       - api.md

@@ -68,7 +68,7 @@ def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleTy
             del sys.modules[name]
 
 
-QUICK = ("models", "stores")
+QUICK = ("models", "queues")
 """Pages that the default tests run. CI runs all."""
 
 LIBRARIES = {

@@ -15,7 +15,7 @@ from tests.support.systems import lock_on_unix
 
 WITH_PYTHON = [page for page in RUNNABLE if any(block.language == "python" for block in blocks_of(page))]
 IN_CI = [
-    page for page in WITH_PYTHON if page.stem in ("README", "data-layer", "getting-started", "keys", "stores", "tasks")
+    page for page in WITH_PYTHON if page.stem in ("README", "data-layer", "getting-started", "keys", "queues", "tasks")
 ]
 
 
