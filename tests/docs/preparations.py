@@ -70,6 +70,7 @@ PREPARATIONS: dict[str, Callable[[], None]] = {
     "dashboard": secret_key,
     "middleware": server,
     "mysql": mysql_server,
+    "older-releases": data_directory,
     "postgresql": server,
     "upgrading": data_directory,
 }

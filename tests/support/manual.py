@@ -47,7 +47,7 @@ TUTORIAL = DOCS / "getting-started.md"
 CONTINUES = {
     *("application", "calls", "coming-from", "dashboard", "limits", "middleware", "migrations", "model-changes"),
     *("postgresql", "retries", "schedules", "slow-tasks", "sqlite", "tasks", "testing", "workers"),
-    *("upgrading", "workflows"),
+    *("older-releases", "upgrading", "workflows"),
 }
 """Pages that use the names of the tutorial's `shop.py`, with an empty database."""
 
