@@ -88,6 +88,7 @@ nav:
       - guarantees.md
       - benchmarks.md
       - upgrading.md
+      - older-releases.md
       - file-formats.md
       - stored-calls.md
       - Rare cases:
@@ -99,7 +100,9 @@ nav:
           - schedule-details.md
           - worker-details.md
           - tool-details.md
-  - contributing.md
+  - Development:
+      - architecture.md
+      - contributing.md
 
 markdown_extensions:
   - pymdownx.highlight

@@ -1,4 +1,4 @@
-"""Stores, finds and changes calls without the application's code. `docs/contributing.md` draws their life cycle."""
+"""Stores, finds and changes calls without the application's code. `docs/architecture.md` draws their life cycle."""
 
 from qstore.common.lazy import load_on_use
 

@@ -33,10 +33,11 @@ def test_alembic_creates_stores_in_a_new_directory(tmp_path: Path) -> None:
         assert done.returncode == 0, done.stderr
 
 
-def test_the_code_has_each_file_and_folder_that_the_page_for_contributors_names() -> None:
+def test_the_code_has_each_file_and_folder_that_the_pages_for_contributors_name() -> None:
     files = [file for folder in ("qstore", "tests", "migrations") for file in (ROOT / folder).rglob("*.*")]
     paths = "\n".join(f"/{file.relative_to(ROOT).as_posix()}" for file in files if "__pycache__" not in file.parts)
-    named = re.findall(r"`(?!docs/)([\w/]+(?:\.py|\.html|/))`", text_of(DOCS / "contributing.md"))
+    pages = text_of(DOCS / "architecture.md") + text_of(DOCS / "contributing.md")
+    named = re.findall(r"`(?!docs/)([\w/]+(?:\.py|\.html|/))`", pages)
     assert len(named) > 100
     assert [name for name in named if f"/{name}" not in paths] == []
 
