@@ -135,7 +135,7 @@ def test_waiting_call_also_gets_messages_of_other_repositories(
 
 
 @pytest.mark.timing
-def test_waiting_claim_ignores_groups_below_its_priority(shared_backend: Backend, threads: ThreadPoolExecutor) -> None:
+def test_waiting_claim_gets_only_groups_with_enough_priority(shared_backend: Backend, threads: ThreadPoolExecutor) -> None:
     transport = shared_backend.transport()
     waiting = waits(lambda: transport.claim("worker", min_priority=2, wait=60), threads)
     transport.publish("low", Event(kind="placed"), 1)
@@ -143,6 +143,10 @@ def test_waiting_claim_ignores_groups_below_its_priority(shared_backend: Backend
     assert not waiting.done()
     sent = transport.publish("high", Event(kind="placed"), 2)
     assert waiting.result().seq == sent
+
+    waiting = waits(lambda: transport.claim("worker", min_priority=2, wait=60), threads)
+    sent = transport.publish("highest", Event(kind="placed"), 4)
+    assert waiting.result(timeout=30).seq == sent
 
 
 @each_queue

@@ -27,10 +27,11 @@ def test_the_methods_of_a_cache(kv_url, kv):
     assert cache.set("for ever", {1, 2}, timeout=0)
     assert (cache.add("count", 1), cache.add("count", 5)) == (True, False)
     assert (cache.inc("count", 3), cache.dec("count")) == (4, 3)
-    assert cache.set_many({"a": b"1", "b": True}) == ["a", "b"]
+    assert cache.set_many({"a": b"1", "b": True}, timeout=9000) == ["a", "b"]
     assert cache.get_many("for ever", "count", "absent", "a", "b") == [{1, 2}, 3, None, b"1", True]
     assert kv.get_entry("flask_cache_for ever").expires_at is None
     assert kv.get_entry("flask_cache_count").expires_at / 1000 == pytest.approx(time.time() + 300, abs=100)
+    assert kv.get_entry("flask_cache_b").expires_at / 1000 == pytest.approx(time.time() + 9000, abs=100)
     assert cache.delete_many("a", "absent") == ["a", "absent"]
     assert (cache.has("a"), cache.has("b"), cache.delete("b"), cache.delete("b")) == (False, True, True, False)
 
