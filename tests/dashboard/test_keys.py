@@ -38,6 +38,7 @@ def test_bars_lead_to_the_next_level_and_topics_to_their_own_entries(empty_engin
         top = visit("keys")
         assert top.text.index("page: 2.9 KiB 3 3") < top.text.index("user: 9 B 1 1")
         assert f"import process {os.getpid()} on" in top.text
+        assert "qstore:lock:NAME" in top.text
         below = visit(top.link("page:"))
         assert ("Held locks" in below.text, "Topics" in below.text, "b" in below.names) == (False, False, False)
         assert listed_keys(visit(below.link("page:<b>/"))) == ["page:<b>/1", "page:<b>/2"]
