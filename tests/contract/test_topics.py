@@ -120,6 +120,7 @@ def test_bad_arguments_are_refused(checking_backend):
     for field, call in refusals:
         with pytest.raises(InvalidInput) as raised:
             call()
+        assert "base64" not in str(raised.value)  # advice for binary data, and not for a value of another type
         assert raised.value.field == field
     for too_small, limit in (topic, 2**20), (portable.topic("room", str), 24_576):
         with pytest.raises(PayloadTooLarge):
