@@ -11,14 +11,15 @@ from qstore.stores import ALL_STORES, QUEUES, STORES
 
 def test_few_lines_outside_the_stores_have_the_name_of_a_store() -> None:
     package = Path(qstore.__file__).parent
+    exempt = (*STORES, "formats", "stores.py", "contrib")  # the back ends use only the localkv, and have that argument
     lines = [
         f"{path.relative_to(package)}: {line.strip()}"
         for path in package.rglob("*.py")
-        if path.relative_to(package).parts[0] not in (*STORES, "formats", "stores.py")
+        if path.relative_to(package).parts[0] not in exempt
         for line in path.read_text(encoding="utf-8").splitlines()
         if re.search(f'"({"|".join(STORES)})"', line)
     ]
-    assert len(lines) <= 15, "\n".join(lines)
+    assert len(lines) <= 10, "\n".join(lines)
 
 
 def test_the_records_agree_with_the_formats_the_mapped_classes_and_the_commands() -> None:
