@@ -22,7 +22,7 @@ from sqlalchemy.exc import DataError, IntegrityError, InterfaceError
 from qstore import migrate
 from qstore.backends.database.errors import in_one_line
 from qstore.backends.dialects import sql_of
-from qstore.calls.limit_keys import fitted_token
+from qstore.calls.limits.keys import fitted_token
 from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput
 from qstore.stores import ACTIVITY

@@ -5,9 +5,10 @@ from sqlalchemy import MetaData, create_engine
 
 import qstore
 from qstore.calls.cancelling import cancel
-from qstore.calls.limits import LimitQueue, admit_if_free
+from qstore.calls.limits.admission import LimitQueue, admit_if_free
+from qstore.calls.limits.rules import Rule
+from qstore.calls.limits.shared import Starts
 from qstore.calls.parking import Parked
-from qstore.calls.starts import Rule, Starts
 from qstore.calls.stored import CallId
 from tests.support import mysql
 from tests.support.situations import disposed

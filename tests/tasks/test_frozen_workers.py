@@ -12,8 +12,8 @@ from qstore import Limit
 from qstore.backends.backend import limit_lock_waits
 from qstore.backends.database import lock_waits
 from qstore.backends.sql import Statement
-from qstore.calls import limit_locks
-from qstore.calls.limit_locks import LimitLocks
+from qstore.calls.limits import locks
+from qstore.calls.limits.locks import LimitLocks
 from qstore.errors import StoreBusy
 from qstore.localqueue import LocalQueueRepository
 from qstore.tasks.running import waking
@@ -34,10 +34,10 @@ SHOW = "SHOW idle_in_transaction_session_timeout"
 
 @pytest.fixture
 def app(on_server, monkeypatch):
-    monkeypatch.setattr(limit_locks, "WAIT", 0.02)
-    monkeypatch.setattr(limit_locks, "WARN_AFTER", 0)
-    monkeypatch.setattr(limit_locks, "NO_WAIT_FOR", 3600)
-    monkeypatch.setattr(limit_locks, "_timed_out_at", {})
+    monkeypatch.setattr(locks, "WAIT", 0.02)
+    monkeypatch.setattr(locks, "WARN_AFTER", 0)
+    monkeypatch.setattr(locks, "NO_WAIT_FOR", 3600)
+    monkeypatch.setattr(locks, "_timed_out_at", {})
     return on_server
 
 
@@ -123,7 +123,7 @@ def test_a_locked_limit_holds_back_only_its_own_calls_and_keeps_their_order(app,
             assert frozen.scalar(text("SHOW lock_timeout")) != "20ms"
         app.drain(concurrency=1)
         assert app.calls == ["other"]
-    monkeypatch.setattr(limit_locks, "WAIT", 60)  # the worker's own threads must not look frozen to each other
+    monkeypatch.setattr(locks, "WAIT", 60)  # the worker's own threads must not look frozen to each other
     app.drain(concurrency=1)
     assert app.calls == ["other", 0, 1, 2, 3]
     assert caplog.text.count("has locked their limit") == 1
@@ -136,7 +136,7 @@ def test_a_call_that_resumes_does_not_wait_for_the_lock_of_a_rate_limit(app):
     with locking_session(app) as frozen:
         LimitLocks(app.tasks.call_stores(frozen)).take(flow.task_limits[0].prefix)
         assert drain_after(app, 11) == [0]
-    assert limit_locks._timed_out_at == {}
+    assert locks._timed_out_at == {}
 
 
 @pytest.mark.parametrize("on_server", [POSTGRESQL], indirect=True)  # on MySQL, the wait ends without an error

@@ -12,8 +12,8 @@ from typing_extensions import override
 
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.binds import Bind
-from qstore.calls.limit_keys import lock_order
-from qstore.calls.limits import LimitQueue
+from qstore.calls.limits.admission import LimitQueue
+from qstore.calls.limits.keys import lock_order
 from qstore.calls.stored import Fields, StoredCall
 from qstore.common.validation import Seconds, check_list, check_text, seconds
 from qstore.errors import InvalidInput, InvalidType

@@ -13,11 +13,12 @@ from typing import Any, NamedTuple
 
 from qstore.calls.deadlines import until_deadline
 from qstore.calls.ending import forget_postponements
-from qstore.calls.limit_locks import despite_locked_limit
-from qstore.calls.limits import LimitQueue, admit, admit_if_free
+from qstore.calls.limits.admission import LimitQueue, admit, admit_if_free
+from qstore.calls.limits.locks import despite_locked_limit
+from qstore.calls.limits.rules import Slot
+from qstore.calls.limits.shared import Starts
 from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.readiness import readiness
-from qstore.calls.starts import Slot, Starts
 from qstore.calls.stored import CallId, StoredCall
 from qstore.calls.stores import CallStores, SyncQueue
 from qstore.queues.internals import internals

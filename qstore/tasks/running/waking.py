@@ -17,12 +17,13 @@ from sqlalchemy import Engine
 
 from qstore.backends.database.lock_waits import is_lock_timeout
 from qstore.calls.dependencies import Dependencies, wake_lost
-from qstore.calls.limit_keys import lock_order
-from qstore.calls.limit_locks import LimitLocks, despite_locked_limit
-from qstore.calls.limits import LimitQueue
+from qstore.calls.limits.admission import LimitQueue
+from qstore.calls.limits.keys import lock_order
+from qstore.calls.limits.locks import LimitLocks, despite_locked_limit
+from qstore.calls.limits.rules import Backlog
+from qstore.calls.limits.shared import Starts
 from qstore.calls.parking import BATCH, Parked, PollResult
 from qstore.calls.schedules.keys import first_due_keys
-from qstore.calls.starts import Backlog, Starts
 from qstore.calls.steps import Steps
 from qstore.calls.steps.signals import Signals, deliver_stored
 from qstore.calls.stored import CallId

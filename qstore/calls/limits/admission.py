@@ -1,9 +1,9 @@
 """Decides which calls can start under concurrency limits and rate limits. The oldest calls of a key start first.
 
-Each decision is made under the lock of the limit's key. `limit_keys.py` has the form of these keys. A running call
+Each decision is made under the lock of the limit's key. `keys.py` has the form of these keys. A running call
 occupies one *slot* of a concurrency limit. The slot is *lost* if the call's lease has ended without freeing it. A call
 *resumes* when it continues after a sleep or a wait: it then needs a slot, but a rate limit does not count it as a
-start. `starts.py` stores the slots and the starts. `limit_waiters.py` finds and wakes the calls that wait for a limit.
+start. `shared.py` stores the slots and the starts. `waiters.py` finds and wakes the calls that wait for a limit.
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ from dataclasses import dataclass
 from functools import partial
 
 from qstore.backends.database.dialect import Dialect, with_returning
-from qstore.calls.limit_keys import TOKEN_LENGTH, fitted_token
-from qstore.calls.limit_locks import LimitLocks
-from qstore.calls.limit_waiters import LimitWaiters
+from qstore.calls.limits.keys import TOKEN_LENGTH, fitted_token
+from qstore.calls.limits.locks import LimitLocks
+from qstore.calls.limits.rules import Rule, Slot
+from qstore.calls.limits.shared import Starts, does_not_resume
+from qstore.calls.limits.waiters import LimitWaiters
 from qstore.calls.parking import RESUMING, Parked, ParkedCall
-from qstore.calls.starts import Rule, Slot, Starts, does_not_resume
 from qstore.calls.stored import CallId
 from qstore.calls.stores import CallStores
 

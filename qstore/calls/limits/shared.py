@@ -1,6 +1,6 @@
 """The table `starts`, in which concurrency limits and rate limits count the calls of each key.
 
-A row stays while its call runs, and while a rate limit counts it. `limits.py` decides which calls get a row.
+A row stays while its call runs, and while a rate limit counts it. `admission.py` decides which calls get a row.
 
 A running call occupies one *slot* of a concurrency limit, and its row then has `has_place` set. A slot is *lost* if no
 worker has a lease on its message any more, for example after a crash.
@@ -13,20 +13,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any
 
 from qstore.activity.changes import Change
 from qstore.backends.database.dialect import Dialect, ReturningDialect, with_returning
-from qstore.calls.limit_keys import lock_order
+from qstore.calls.limits.keys import lock_order
+from qstore.calls.limits.rules import Backlog, Rule, Slot
 from qstore.calls.parking import HAS_DEPENDENCIES, RESUMING, Parked, any_waits, by_reason, is_asleep, waits_for_limit
 from qstore.calls.steps.undos import UNDOS
 from qstore.calls.stored import CallId
 from qstore.calls.stores import Table, of_call, of_calls
 from qstore.queues import states
 from qstore.queues.internals import internals
-
-MOST = 1_000_000
-"""The highest number in a limit."""
 
 
 @cache
@@ -106,65 +104,6 @@ def _backlogs_sql(sql: Dialect, rules: str, has_left: str, is_lost: str) -> str:
 
 
 _RULE_COLUMNS = {"kind": "text", "prefix": "text", "at_once": "bigint", "rate": "bigint", "period": "double precision"}
-
-
-class Rule(NamedTuple):
-    """The numbers of a `Limit`: `at_once` concurrent calls, and `rate` starts within `period` seconds."""
-
-    at_once: int | None
-    rate: int | None
-    period: float
-
-    def free_slots(self, running: int) -> int:
-        """Return how many more calls the concurrency limit allows while `running` calls run."""
-        if self.at_once is None:
-            return MOST
-        return max(0, self.at_once - running)
-
-    def room(self, running: int, recent: int) -> int:
-        """Return how many calls can start now, given `running` calls and `recent` starts within the period."""
-        free_slots = self.free_slots(running)
-        if self.rate is None:
-            return min(free_slots, MOST)
-        return min(free_slots, max(0, self.rate - recent))
-
-
-class Slot(NamedTuple):
-    """Identifies the row in `starts` of a call that has started. `token` tells the deliveries of one message apart."""
-
-    key: str
-    token: str
-    queue: str
-    id: int
-
-
-class Backlog(NamedTuple):
-    """The calls of one task and queue that wait for one limit key. At least one of them has not been woken."""
-
-    parked_key: str
-    """The value of `parked.key`: the key of the limit, with the prefix `RESUMING` for calls that resume."""
-    queue: str
-    task: str
-    woken: int
-    """The number of calls that were woken, and have not started yet."""
-    woken_ago: float | None
-    """Seconds since the last call was woken."""
-    running: int
-    recent: int
-    """The number of starts within the period of the rate limit."""
-    rate_frees_in: float | None
-    """Seconds until the oldest of these starts no longer counts."""
-
-    @property
-    def key(self) -> str:
-        """The key of the limit, without the prefix `RESUMING`."""
-        return self.parked_key.removeprefix(RESUMING)
-
-    def can_wake(self, rule: Rule) -> bool:
-        """Whether the limit lets more of these calls run than have been woken."""
-        if self.parked_key.startswith(RESUMING):  # a rate limit does not count these calls
-            return rule.free_slots(self.running) > self.woken
-        return rule.room(self.running, self.recent) > self.woken
 
 
 class Starts(Table):

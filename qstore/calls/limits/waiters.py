@@ -1,9 +1,9 @@
 """Finds and wakes the *waiters* of a limit's key: the calls that are parked because the limit was reached.
 
 Each queue has its own waiters, which are ordered by their ids. A waiter either waits to start, or waits to resume after
-a sleep. `starts.py` explains the terms *slot* and *resume*.
+a sleep. `shared.py` explains the terms *slot* and *resume*.
 
-To wake a waiter is to end the delay of its message. This reserves no slot: `limits.py` checks the limit again when a
+To wake a waiter is to end the delay of its message. This reserves no slot: `admission.py` checks the limit again when a
 worker has claimed the message. A woken call remains a waiter until it starts, so that newer calls do not overtake it.
 
 A worker runs the wake-up after it has committed the freeing of a slot or the parking of a call. So if one worker frees
@@ -17,9 +17,10 @@ from functools import cache, partial
 from typing import NamedTuple
 
 from qstore.backends.database.dialect import Dialect, ReturningDialect, with_returning
-from qstore.calls.limit_locks import LimitLocks
+from qstore.calls.limits.locks import LimitLocks
+from qstore.calls.limits.rules import MOST, Rule
+from qstore.calls.limits.shared import recent_sql
 from qstore.calls.parking import RESUMING, Parked, any_waits, by_reason, is_asleep, waits_for_limit
-from qstore.calls.starts import MOST, Rule, recent_sql
 from qstore.calls.stored import CallId
 from qstore.calls.stores import Table, by_queue
 from qstore.queues.internals import internals
