@@ -33,6 +33,16 @@ class Change(NamedTuple):
     skips_locked: bool = True
 
 
+class ThreeStatements(NamedTuple):
+    """A change on MySQL. `find` and `lock` return primary keys, which the next statement takes as `:keys`."""
+
+    table: str
+    find: str
+    lock: str
+    """The columns after the primary key are the result of the change."""
+    write: str
+
+
 def apply(tx: Transaction, sql: Dialect, change: Change, keys: Sequence[Row], binds: dict[str, Any]) -> Sequence[Row]:
     """Apply a change, and return a row for each changed row.
 
@@ -41,7 +51,7 @@ def apply(tx: Transaction, sql: Dialect, change: Change, keys: Sequence[Row], bi
     """
     returning = with_returning(sql)
     if returning is None:
-        return _find_lock_and_write(tx, change, keys, binds)
+        return find_lock_and_write(tx, _three_statements(change), keys, binds)
     statement = with_schema(tx, _one_statement(returning, change))
     if change.returning:
         return tx.rows(statement, **binds)
@@ -68,8 +78,11 @@ def _one_statement(sql: ReturningDialect, change: Change) -> str:
     return f"{action} WHERE {condition}{returning}"
 
 
-def _find_lock_and_write(tx: Transaction, change: Change, keys: Sequence[Row], binds: dict[str, Any]) -> list[Row]:
-    find, lock, write = (with_schema(tx, text) for text in _three_statements(change))
+def find_lock_and_write(
+    tx: Transaction, change: ThreeStatements, keys: Sequence[Row], binds: dict[str, Any]
+) -> list[Row]:
+    """As `apply` on MySQL, for a change whose statements are written out."""
+    find, lock, write = (with_schema(tx, text) for text in (change.find, change.lock, change.write))
     if not keys or on_mysql(tx).has_snapshot:  # with a snapshot, the lock of a missing row would lock a gap
         keys = tx.rows(find, **binds)
     width = len(_PRIMARY_KEYS[change.table])
@@ -83,7 +96,7 @@ def _find_lock_and_write(tx: Transaction, change: Change, keys: Sequence[Row], b
 
 
 @cache
-def _three_statements(change: Change) -> tuple[str, str, str]:
+def _three_statements(change: Change) -> ThreeStatements:
     key = ", ".join(f"p.{name}" for name in _PRIMARY_KEYS[change.table])
     rows = _by_primary_key(change.table)
     find = f"SELECT {key} FROM {{{change.table}}} AS p WHERE {change.condition} {change.limit}"
@@ -92,7 +105,7 @@ def _three_statements(change: Change) -> tuple[str, str, str]:
         SELECT {key}, {change.returning or 1} FROM {rows} WHERE CASE WHEN {change.condition} THEN 1 END
         {for_update("p")} {"SKIP LOCKED" if change.skips_locked else ""}"""
     write = f"UPDATE {rows} SET {change.assignments}" if change.assignments else f"DELETE p FROM {rows}"
-    return find, lock, write
+    return ThreeStatements(change.table, find, lock, write)
 
 
 def _by_primary_key(table: str) -> str:

@@ -17,10 +17,15 @@ KNOWS_DIALECT = re.compile(
     r"|PRAGMA|\bpg_\w+\("
 )
 
+OWN_A_DIALECT = {f"calls/limits/{name}.py" for name in ("databases", "mysql", "postgresql", "sqlite")}
+
 
 def test_higher_layers_know_no_dialect():
+    root = Path(qstore.__file__).parent
     for package in ("worker", "tasks", "calls", "cli", "dashboard"):
-        files = Path(qstore.__file__).with_name(package).rglob("*.py")
+        files = [
+            path for path in (root / package).rglob("*.py") if path.relative_to(root).as_posix() not in OWN_A_DIALECT
+        ]
         lines = [(path.name, line) for path in files for line in path.read_text(encoding="utf-8").splitlines()]
         assert lines
         assert [each for each in lines if KNOWS_DIALECT.search(each[1])] == []

@@ -3,7 +3,8 @@
 Each decision is made under the lock of the limit's key. `keys.py` has the form of these keys. A running call
 occupies one *slot* of a concurrency limit. The slot is *lost* if the call's lease has ended without freeing it. A call
 *resumes* when it continues after a sleep or a wait: it then needs a slot, but a rate limit does not count it as a
-start. `shared.py` stores the slots and the starts. `waiters.py` finds and wakes the calls that wait for a limit.
+start. This module has no SQL: `shared.py` has the statements that all databases share, and `interface.py` lists the
+operations that each database has in a module of its own.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from qstore.backends.database.dialect import Dialect, with_returning
+from qstore.backends.database.dialect import Dialect
+from qstore.calls.limits.databases import operations_of
 from qstore.calls.limits.keys import TOKEN_LENGTH, fitted_token
 from qstore.calls.limits.locks import LimitLocks
 from qstore.calls.limits.rules import Rule, Slot
-from qstore.calls.limits.shared import Starts, does_not_resume
-from qstore.calls.limits.waiters import LimitWaiters
-from qstore.calls.parking import RESUMING, Parked, ParkedCall
+from qstore.calls.limits.shared import Starts
+from qstore.calls.parking import RESUMING, ParkedCall
 from qstore.calls.stored import CallId
 from qstore.calls.stores import CallStores
 
@@ -48,7 +49,7 @@ class LimitQueue:
         room = free_slots if resumes else free_starts
         if not room:
             return False
-        oldest = LimitWaiters(stores).oldest(self.key, call.queue, starting=free_starts, resuming=free_slots)
+        oldest = operations_of(stores).oldest_waiters(self.key, call.queue, starting=free_starts, resuming=free_slots)
         older = [waiter for waiter in oldest if waiter.id < call.id]
         if len(older) >= free_slots:
             return False
@@ -59,9 +60,9 @@ class LimitQueue:
 
     def wake(self, stores: CallStores) -> list[CallId]:
         """Wake the oldest calls of each queue, as many as can run. The caller must notify the other workers."""
-        sql = with_returning(stores.sql)
-        if sql is not None and LimitLocks(stores).can_wait(self.key):
-            return LimitWaiters(stores).lock_and_wake(sql, self.key, self.rule)
+        woken = LimitLocks(stores).take_and_wake(self.key, self.rule)
+        if woken is not None:
+            return woken
         return stores.transaction(partial(self._wake_in_transaction, frees_lost_slots=False))
 
     def free_lost_and_wake(self, stores: CallStores) -> list[CallId]:
@@ -85,7 +86,7 @@ class LimitQueue:
             return []
         if frees_lost_slots:
             self._free_lost_slots(Starts(stores))
-        return LimitWaiters(stores).wake(self.key, self.rule)
+        return operations_of(stores).wake(self.key, self.rule)
 
     def _room(self, starts: Starts, running: int) -> tuple[int, int]:
         """Return how many more calls can run, and how many of them can be new starts under the rate limit."""
@@ -111,10 +112,10 @@ def admit_if_free(stores: CallStores, limits: Sequence[LimitQueue], call: CallId
     locks = LimitLocks(stores)
     for limit in limits:
         # A call that resumes must not wait for the lock of a rate limit.
-        has_lock = locks.take(limit.key, only_if=does_not_resume(stores.sql), queue=call.queue, id=call.id)
+        has_lock = locks.take(limit.key, unless_resuming=call)
         if not has_lock:
             return False
-    return Starts(stores).add_if_free(call, _slots(stores.sql, limits, call, token))
+    return operations_of(stores).add_if_free(call, _slots(stores.sql, limits, call, token))
 
 
 def admit(
@@ -125,8 +126,7 @@ def admit(
         has_room = limit.allows(stores, call, resumes=resumes)
         if not has_room:
             return limit
-    Parked(stores).delete(call.queue, [call.id])
-    Starts(stores).add(_slots(stores.sql, limits, call, token), resumes=resumes)
+    operations_of(stores).add(call, _slots(stores.sql, limits, call, token), resumes=resumes)
     return None
 
 

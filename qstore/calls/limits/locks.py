@@ -10,15 +10,14 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Sequence
-from functools import cache
-from typing import Any, TypeVar, TypeVarTuple
+from collections.abc import Callable
+from typing import TypeVar, TypeVarTuple
 
-from qstore.backends.database.dialect import Dialect
-from qstore.backends.database.lock_waits import IDLE_TIMEOUT, KeyLocked, is_lock_timeout, lock_timeout
-from qstore.backends.database.transaction import Row
-from qstore.backends.sql import statement_of
-from qstore.calls.stores import Table
+from qstore.backends.database.lock_waits import IDLE_TIMEOUT, KeyLocked, is_lock_timeout
+from qstore.calls.limits.databases import operations_of
+from qstore.calls.limits.rules import Rule
+from qstore.calls.stored import CallId
+from qstore.calls.stores import CallStores
 from qstore.errors import StoreBusy, short_repr
 from qstore.worker.logs import log
 
@@ -41,20 +40,22 @@ _needs_warning: dict[str, bool] = {}
 """The keys whose lock timeout has not been logged. `pop` lets only one thread log it."""
 
 
-class LimitLocks(Table):
-    """Locks the keys of the table `starts`."""
+class LimitLocks:
+    """Decides whether to wait for the lock of a key, and remembers the lock timeouts."""
 
-    def take(self, key: str, *, only_if: str = "TRUE", **binds: Any) -> bool:
+    def __init__(self, stores: CallStores) -> None:
+        self._stores = stores
+        self._operations = operations_of(stores)
+
+    def take(self, key: str, *, unless_resuming: CallId | None = None) -> bool:
         """Lock a key until the transaction ends, so that no other transaction counts its starts meanwhile.
 
         If another transaction keeps the lock, this returns False. The first such call can fail with a lock timeout.
-        `only_if`: an SQL condition with `binds`. If it is false, this does not wait for the lock, and can return False.
+        `unless_resuming`: if this call may resume, do not wait for the lock. The result can then be False.
         """
-        if not self._sql.has_row_locks:  # the write lock is enough
-            return True
-        if self.can_wait(key):
+        if _can_wait(key):
             try:
-                has_lock = self._wait(self._lock, key, _lock_sql(self._sql, only_if), binds)
+                has_lock = _wait(key, self._operations.lock, WAIT, unless_resuming)
             except KeyLocked:
                 return False
         else:
@@ -65,37 +66,20 @@ class LimitLocks(Table):
         _needs_warning.pop(key, None)
         return True
 
-    def can_wait(self, key: str) -> bool:
-        """Whether keys have locks in this database, and no wait for this key has timed out recently."""
-        return self._sql.has_row_locks and _since_timeout(key) >= NO_WAIT_FOR
+    def take_and_wake(self, key: str, rule: Rule) -> list[CallId] | None:
+        """Lock a key and wake its oldest waiters, with one statement. It can fail with a lock timeout.
 
-    def take_in_statement(self, key: str, rest: str, *, only_if: str, **binds: Any) -> Sequence[Row]:
-        """If `can_wait`, run a statement that first locks a key, and return its rows. It can fail with a lock timeout.
-
-        `rest` continues a WITH clause whose query `locked` has a row if `only_if` is true. The statement reads the rows
-        as they were before its wait, so it must not decide whether a call may start.
+        Returns None, and runs nothing, after a recent lock timeout or if the database has no such statement.
         """
-        text = f"WITH locked AS MATERIALIZED ({_lock_sql(self._sql, only_if)}), {rest}"
-        return self._wait(self._returning, key, text, binds)
-
-    def _lock(self, text: str, **binds: Any) -> bool:
-        return self._database.write(lambda tx: tx.lock_key(statement_of(text), **self._bound(tx, binds)))
-
-    def _wait(self, run: Callable[..., R], key: str, text: str, binds: dict[str, Any]) -> R:
-        """Run a statement that waits for the lock of a key, and remember if the wait times out."""
-        try:
-            return run(text, key=key, seconds=WAIT, timeout=lock_timeout(WAIT), **binds)
-        except Exception as error:
-            if isinstance(error, KeyLocked) or is_lock_timeout(error):
-                _timed_out_at[key] = time.monotonic()
-                _needs_warning[key] = True
-            raise
+        if not _can_wait(key):
+            return None
+        return _wait(key, self._operations.lock_and_wake, rule, WAIT)
 
     def _try(self, key: str) -> bool:
         """Take the lock if it is free. Warn if it is still taken long after a lock timeout."""
         since_timeout = _since_timeout(key)
         try:
-            has_lock = self._lock(self._sql.try_key("{starts}"), key=key)
+            has_lock = self._operations.try_lock(key)
         except KeyLocked:
             has_lock = False
         if not has_lock and since_timeout >= WARN_AFTER:
@@ -103,9 +87,20 @@ class LimitLocks(Table):
         return has_lock
 
 
-@cache
-def _lock_sql(sql: Dialect, only_if: str) -> str:
-    return f"{sql.lock_key('{starts}')} WHERE {only_if}"
+def _can_wait(key: str) -> bool:
+    """Whether no wait for this key has timed out recently."""
+    return _since_timeout(key) >= NO_WAIT_FOR
+
+
+def _wait(key: str, operation: Callable[[str, *Ts], R], *args: *Ts) -> R:
+    """Run an operation that waits for the lock of a key, and remember if the wait times out."""
+    try:
+        return operation(key, *args)
+    except Exception as error:
+        if isinstance(error, KeyLocked) or is_lock_timeout(error):
+            _timed_out_at[key] = time.monotonic()
+            _needs_warning[key] = True
+        raise
 
 
 def _since_timeout(key: str) -> float:

@@ -9,6 +9,9 @@ from qstore.calls.parking import RESUMING
 MOST = 1_000_000
 """The highest number in a limit."""
 
+MOST_AHEAD = 32
+"""With so many older calls of a key that wait to start, `add_if_free` leaves the decision to the full check."""
+
 
 class Rule(NamedTuple):
     """The numbers of a `Limit`: `at_once` concurrent calls, and `rate` starts within `period` seconds."""
@@ -38,6 +41,13 @@ class Slot(NamedTuple):
     token: str
     queue: str
     id: int
+
+
+class Waiter(NamedTuple):
+    """A call that waits for a limit. It can have been woken already."""
+
+    id: int
+    resumes: bool
 
 
 class Backlog(NamedTuple):

@@ -1,6 +1,7 @@
-"""The table `starts`, in which concurrency limits and rate limits count the calls of each key.
+"""The statements of limits that all databases share. `interface.py` lists the others.
 
-A row stays while its call runs, and while a rate limit counts it. `admission.py` decides which calls get a row.
+In the table `starts`, concurrency limits and rate limits count the calls of each key. A row stays while its call runs,
+and while a rate limit counts it. `admission.py` decides which calls get a row.
 
 A running call occupies one *slot* of a concurrency limit, and its row then has `has_place` set. A slot is *lost* if no
 worker has a lease on its message any more, for example after a crash.
@@ -16,19 +17,18 @@ from functools import cache
 from typing import Any
 
 from qstore.activity.changes import Change
-from qstore.backends.database.dialect import Dialect, ReturningDialect, with_returning
+from qstore.backends.database.dialect import Dialect
 from qstore.calls.limits.keys import lock_order
 from qstore.calls.limits.rules import Backlog, Rule, Slot
-from qstore.calls.parking import HAS_DEPENDENCIES, RESUMING, Parked, any_waits, by_reason, is_asleep, waits_for_limit
+from qstore.calls.parking import HAS_DEPENDENCIES, RESERVED_FOR, RESUMING, is_asleep
 from qstore.calls.steps.undos import UNDOS
-from qstore.calls.stored import CallId
-from qstore.calls.stores import Table, of_call, of_calls
+from qstore.calls.stores import Table, of_calls
 from qstore.queues import states
 from qstore.queues.internals import internals
 
 
 @cache
-def recent_sql(sql: Dialect) -> str:
+def _recent_sql(sql: Dialect) -> str:
     """Return the query for the number of starts of `:key` in the last `:period` seconds."""
     return f"""
     SELECT count(*) FROM {{starts}}
@@ -36,24 +36,6 @@ def recent_sql(sql: Dialect) -> str:
 
 
 _SLOT = "p.key, token, queue, message_id"
-
-
-@cache
-def does_not_resume(sql: Dialect) -> str:
-    """Return the condition that a call has no undos, and was parked for no other reason than a limit on its start."""
-    return f"""(SELECT 1 FROM {{parked}} AS p
-       WHERE {of_call(sql)} AND CASE reason WHEN 'limit' THEN substr(p.key, 1, 1) = '{RESUMING}' ELSE 1 = 1 END) IS NULL
-    AND (SELECT 1 FROM {{steps}} WHERE {of_call(sql)} AND name = '{UNDOS.name}') IS NULL"""
-
-
-MOST_AHEAD = 32
-"""With so many older calls of a key that wait to start, `add_if_free` leaves the decision to the full check."""
-
-
-@cache
-def _unpark_added_sql(sql: ReturningDialect) -> str:
-    rows = sql.unlocked_rows("{parked}", f"{of_call(sql)} AND EXISTS (SELECT 1 FROM added)")
-    return f"DELETE FROM {{parked}} WHERE {rows}"
 
 
 @cache
@@ -95,7 +77,7 @@ def _backlogs_sql(sql: Dialect, rules: str, has_left: str, is_lost: str) -> str:
       FROM (SELECT p.key AS line, {sql.without_leading("p.key", repr(RESUMING))} AS {sql.key_column}, queue, kind,
                    sum(CASE WHEN {is_asleep(sql)} THEN 0 WHEN {has_left} THEN 0 ELSE 1 END) AS woken,
                    max(CASE WHEN NOT {is_asleep(sql)} THEN until END) AS woken_at
-              FROM {{parked}} AS p WHERE {waits_for_limit(sql)}
+              FROM {{parked}} AS p WHERE reason = 'limit' AND until > {sql.now} - {RESERVED_FOR}
              GROUP BY p.key, queue, kind HAVING max(until) > {sql.now}) AS w
       LEFT JOIN rules AS r ON r.kind = w.kind AND {sql.position("w.key", "r.prefix")} = 1
      WHERE (r.at_once IS NULL OR {running} < r.at_once)
@@ -107,39 +89,13 @@ _RULE_COLUMNS = {"kind": "text", "prefix": "text", "at_once": "bigint", "rate": 
 
 
 class Starts(Table):
-    """Reads and writes the table `starts`, and reads the rows of `parked` whose calls wait for a limit."""
+    """Reads and frees the rows of `starts`, and reads the rows of `parked` whose calls wait for a limit."""
 
     name = "starts"
 
-    def add(self, slots: Mapping[Slot, Rule], *, resumes: bool) -> None:
-        """Record that a call runs. If the call resumes, `started_at` is 0, so that no rate limit counts its rows."""
-        self._change(_insert(self._sql, len(slots)), **_slot_binds(slots, resumes=resumes))
-
-    def add_if_free(self, call: CallId, slots: Mapping[Slot, Rule]) -> bool:
-        """Record the start of a call and delete its row in `parked`, if its limits have room. Lock the keys first.
-
-        The room must suffice for the older calls of its queue too. This also returns False if lost slots fill a limit,
-        if the call has a slot from an earlier delivery, or if the call or one that waits for a key may resume.
-        """
-        insert = _insert_if_free(self._sql, tuple(slots.values()))
-        binds = _slot_binds(slots, resumes=False)
-        sql = with_returning(self._sql)
-        if sql is None:
-            count = self._change(insert, **binds)
-            if count:
-                Parked(self._stores).delete(call.queue, [call.id])
-            return count > 0
-        if self._stores.backend.can_write_in_with_clause:
-            text = f"WITH added AS ({insert} RETURNING 1), unparked AS ({_unpark_added_sql(sql)}) SELECT 1 FROM added"
-            return bool(self._returning(text, **binds))
-        added = self._returning(f"{insert} RETURNING EXISTS (SELECT 1 FROM {{parked}} WHERE {of_call(sql)})", **binds)
-        if any(was_parked for (was_parked,) in added):
-            Parked(self._stores).delete(call.queue, [call.id])
-        return bool(added)
-
     def recent(self, key: str, period: float) -> int:
         """Return the number of starts of a key in the last `period` seconds."""
-        return int(self._read(recent_sql(self._sql), key=key, period=period)[0][0])
+        return int(self._read(_recent_sql(self._sql), key=key, period=period)[0][0])
 
     def resuming(self, queue: str, ids: Sequence[int]) -> set[int]:
         """Return the `ids` of the calls that resume or run undos. Ask before `admit` deletes their rows in `parked`."""
@@ -226,88 +182,6 @@ class Starts(Table):
             is_leased = f"SELECT 1 FROM {messages} AS m WHERE m.{key} = p.message_id AND {state} = 'in flight'"
             cases.append(f"WHEN '{name}' THEN ({is_leased}) IS NULL")
         return f"CASE p.queue {' '.join(cases)} ELSE 1 = {if_unknown:d} END"
-
-
-@cache
-def _insert(sql: Dialect, count: int) -> str:
-    """Return the INSERT of the rows of one call under `count` limits. `_slot_binds` returns its parameters."""
-    rows = " UNION ALL ".join(
-        f"""SELECT {sql.text(f":key{number}")} AS {sql.key_column}, {sql.text(f":token{number}")} AS token,
-                   {sql.boolean(f":has_place{number}")} AS has_place,
-                   {sql.double(f":period{number}")} AS period"""
-        for number in range(count)
-    )
-    return f"""
-    INSERT INTO {{starts}} ({sql.key_column}, token, queue, message_id, has_place, started_at, kept_until)
-    SELECT r.key, r.token, {sql.text(":queue")}, {sql.bigint(":id")}, r.has_place, t.now, t.now + r.period
-      FROM (SELECT CASE WHEN {sql.boolean(":resumes")} THEN 0 ELSE {sql.now} END AS now) AS t, ({rows}) AS r"""
-
-
-@cache
-def _insert_if_free(sql: Dialect, rules: tuple[Rule, ...]) -> str:
-    """Return an `_insert` that adds no row unless the call is a new start, and each of these limits has room."""
-    conditions = [_has_room(sql, number, rule) for number, rule in enumerate(rules)]
-    return f"""{_insert(sql, len(rules))}
-     WHERE {does_not_resume(sql)}
-       AND {" AND ".join(conditions)}"""
-
-
-def _has_room(sql: Dialect, number: int, rule: Rule) -> str:
-    """Return the SQL condition that a limit has room for the call, and for the older calls of its queue that wait.
-
-    `number` is the limit's position among the call's limits, with which the names of its parameters end.
-    """
-    key = sql.text(f":key{number}")
-    rooms = [str(MOST_AHEAD)]
-    if rule.at_once is not None:
-        rooms.append(_free_slots(sql, key, at_once=f":at_once{number}"))
-    if rule.rate is not None:
-        rooms.append(_free_starts(sql, key, rate=f":rate{number}", period=f":period{number}"))
-    any_resumes = any_waits(sql, sql.concat(repr(RESUMING), key))
-    return f"NOT {any_resumes} AND {_older_waiters(sql, key)} < {sql.least(*rooms)}"
-
-
-def _older_waiters(sql: Dialect, key: str) -> str:
-    if not sql.has_skip_scans:
-        return f"""(SELECT count(*) FROM (
-            SELECT 1 FROM {by_reason(sql)}
-             WHERE reason = 'limit' AND p.key = {key} AND queue = :queue AND message_id < :id
-             LIMIT {MOST_AHEAD}) AS w)"""
-    # The order makes PostgreSQL read a few entries of the index, and not the whole backlog of another key.
-    return f"""(SELECT count(*) FROM (
-        SELECT key, queue, message_id FROM {{parked}}
-         WHERE reason = 'limit' AND (key, queue) >= ({key}, {sql.text(":queue")})
-         ORDER BY key, queue, message_id LIMIT {MOST_AHEAD}) AS p
-         WHERE key = {key} AND queue = {sql.text(":queue")} AND message_id < {sql.bigint(":id")})"""
-
-
-def _free_slots(sql: Dialect, key: str, at_once: str) -> str:
-    # If the call still has a slot from an earlier delivery, the room is 0, so that the full check frees that slot.
-    return f"""(SELECT CASE count(CASE WHEN {of_call(sql)} THEN 1 END)
-                       WHEN 0 THEN {sql.bigint(at_once)} - count(*) ELSE 0 END
-                  FROM {{starts}} WHERE has_place = TRUE AND {sql.key_column} = {key})"""
-
-
-def _free_starts(sql: Dialect, key: str, rate: str, period: str) -> str:
-    return f"""(SELECT {sql.bigint(rate)} - count(*) FROM {{starts}}
-                 WHERE {sql.key_column} = {key} AND started_at > {sql.now} - {sql.double(period)})"""
-
-
-def _slot_binds(slots: Mapping[Slot, Rule], *, resumes: bool) -> dict[str, Any]:
-    """Return the parameters of `_insert` and `_has_room` for the slots of one call."""
-    binds: dict[str, Any] = {"resumes": resumes}
-    for number, (slot, rule) in enumerate(slots.items()):
-        binds |= {
-            "queue": slot.queue,
-            "id": slot.id,
-            f"key{number}": slot.key,
-            f"token{number}": slot.token,
-            f"has_place{number}": rule.at_once is not None,
-            f"period{number}": 0 if resumes or rule.rate is None else rule.period,
-            f"at_once{number}": rule.at_once,
-            f"rate{number}": rule.rate,
-        }
-    return binds
 
 
 def _as_values(sql: Dialect, rules: Mapping[tuple[str, str], Rule]) -> tuple[str, dict[str, Any]]:

@@ -5,7 +5,6 @@ Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `b
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import cache
 
 from qstore.backends.dialects import DIALECTS
@@ -246,21 +245,12 @@ RELEASE = Statement(f"""
 """)
 
 
-def _make_due(is_listed: Callable[[str], str]) -> str:
-    return f"""
+# `calls/limits/postgresql.py` repeats this as a part of the statement that wakes calls.
+MAKE_DUE = Statement(f"""
     UPDATE {{messages}} SET visible_at = {SERVER_MILLISECONDS}, ready = true WHERE id = ANY (ARRAY(
       SELECT id FROM {{messages}} AS m
-       WHERE {is_listed("id")} AND {_STATE} = 'delayed' AND {LIMIT_LOCK_WAIT} ORDER BY id FOR UPDATE))"""
-
-
-MAKE_DUE = Statement(_make_due(is_chosen))
-
-
-def make_due_in_with(name: str, ids: str) -> str:
-    """Return MAKE_DUE as the query `name` of a WITH clause. `ids` is the SQL of an array."""
-    update = _make_due(lambda column: f"{column} = ANY ({ids})")
-    return f"{name} AS ({update})"
-
+       WHERE {is_chosen("id")} AND {_STATE} = 'delayed' AND {LIMIT_LOCK_WAIT} ORDER BY id FOR UPDATE))
+""")
 
 DELETE = Statement(f"DELETE FROM {{messages}} WHERE id = CAST(:id AS bigint) AND {LIMIT_LOCK_WAIT}")
 

@@ -13,8 +13,6 @@ or NOT EXISTS it could scan the table. `(… IN …) IS TRUE` and FULL JOIN use 
 expects that nearly all rows match, and for `seq = seq + 0` that few do.
 """
 
-from collections.abc import Callable
-
 from qstore.backends.dialects import DIALECTS
 from qstore.backends.postgresql.notifier import NOTIFY_IN_SEND
 from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_LOCK_TIMEOUT, SERVER_NOW, Statement, is_chosen
@@ -218,30 +216,17 @@ RELEASE = Statement(f"""
 """)
 
 
-def _make_groups_due(is_listed: Callable[[str], str]) -> str:
-    return f"""
+# `calls/limits/postgresql.py` repeats this as a part of the statement that wakes calls.
+MAKE_DUE = Statement(f"""
+    WITH g AS (
       UPDATE {{groups}} SET holder = NULL, until = NULL, parked_until = 0 WHERE group_id = ANY (ARRAY(
         SELECT group_id FROM {{groups}}
-         WHERE group_id = ANY (ARRAY(SELECT group_id FROM {{messages}} WHERE {is_listed("seq")}))
-           AND {is_listed("head")} AND holder = '__parked__' AND until >= {SERVER_NOW} AND {LIMIT_LOCK_WAIT}
+         WHERE group_id = ANY (ARRAY(SELECT group_id FROM {{messages}} WHERE {is_chosen("seq")}))
+           AND {is_chosen("head")} AND holder = '__parked__' AND until >= {SERVER_NOW} AND {LIMIT_LOCK_WAIT}
          ORDER BY group_id FOR NO KEY UPDATE))
-      RETURNING head"""
-
-
-def _make_heads_due(groups: str) -> str:
-    heads = f"ARRAY(SELECT head FROM {groups})"
-    return f"UPDATE {{messages}} SET locked_by = NULL, lock_expiry = NULL WHERE seq = ANY ({heads})"
-
-
-MAKE_DUE = Statement(f"WITH g AS ({_make_groups_due(is_chosen)}) {_make_heads_due('g')}")
-
-
-def make_due_in_with(name: str, seqs: str) -> str:
-    """Return MAKE_DUE as the query `name` of a WITH clause. `seqs` is the SQL of an array."""
-    groups = f"{name}_groups"
-    update_groups = _make_groups_due(lambda column: f"{column} = ANY ({seqs})")
-    return f"{groups} AS ({update_groups}), {name} AS ({_make_heads_due(groups)})"
-
+      RETURNING head)
+    UPDATE {{messages}} SET locked_by = NULL, lock_expiry = NULL WHERE seq = ANY (ARRAY(SELECT head FROM g))
+""")
 
 # Changes the group also if another message is in flight: then a claim that is running at the same time cannot claim
 # the message, because it finds a changed group.
