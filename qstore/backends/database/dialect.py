@@ -91,11 +91,6 @@ class Dialect(ABC):
 
     @property
     @abstractmethod
-    def read_lazily(self) -> str:
-        """Ends a sorted subquery, of which the outer query reads only what it needs."""
-
-    @property
-    @abstractmethod
     def no_rows(self) -> str:
         """Follows the columns of a SELECT that has no table and no rows."""
 
@@ -170,10 +165,6 @@ class Dialect(ABC):
     def double(self, parameter: str) -> str:
         """Return a parameter of the type `double precision`."""
         return self.typed(parameter, "double precision")
-
-    def boolean(self, parameter: str) -> str:
-        """Return a parameter of the type `boolean`."""
-        return self.typed(parameter, "boolean")
 
     def ids_value(self, ids: Iterable[int]) -> list[int] | str:
         """Return the value for `:ids`."""
@@ -271,17 +262,6 @@ class Dialect(ABC):
         """Return a condition that locks the row in `TABLE WHERE …`. With row locks, it is false if that fails."""
 
     @abstractmethod
-    def lock_key(self, table: str) -> str:
-        """Return a query that locks the text `:key` of a table, to which a WHERE can be added. Only with row locks.
-
-        Run it with `Transaction.lock_key`. Pass the longest wait as `:seconds`, and as the `lock_timeout` `:timeout`.
-        """
-
-    @abstractmethod
-    def try_key(self, table: str) -> str:
-        """As `lock_key`, but the query does not wait."""
-
-    @abstractmethod
     def position(self, text: str, part: str) -> str:
         """Return where a part begins in a text, counted from 1, or else 0."""
 
@@ -312,15 +292,6 @@ class Dialect(ABC):
 
 class ReturningDialect(Dialect):
     """The base of a dialect in which one statement can find rows, change them, and return them."""
-
-    @property
-    @abstractmethod
-    def row_id(self) -> str:
-        """The column that identifies a row of any table."""
-
-    @abstractmethod
-    def in_query(self, query: str) -> str:
-        """Return what follows a column to test for the values of a query. Each value is looked up, without a join."""
 
     @abstractmethod
     def unlocked_rows(self, table: str, condition: str) -> str:

@@ -8,7 +8,6 @@ from typing_extensions import override
 
 from qstore.backends.database.dialect import TimesAsParameters
 from qstore.backends.database.transaction import Transaction
-from qstore.backends.mysql.sql import lock_name
 from qstore.backends.sql import MYSQL_MILLISECONDS, MYSQL_NOW
 
 
@@ -26,7 +25,6 @@ class MySQLDialect(TimesAsParameters):
     in_ids = f"IN (SELECT value FROM {ids_table})"
     limit_lock_wait = "1 = 1"
     commit_without_sync = "1 = 1"
-    read_lazily = ""
     no_rows = "FROM DUAL WHERE 1 = 0"
     no_table = "FROM DUAL"
     quote = "`"
@@ -68,14 +66,6 @@ class MySQLDialect(TimesAsParameters):
     @override
     def gets_lock(self, rows: str) -> str:
         return f"(SELECT 1 FROM {rows} FOR UPDATE SKIP LOCKED) IS NOT NULL"
-
-    @override
-    def lock_key(self, table: str) -> str:
-        return _get_lock(table, ":seconds")
-
-    @override
-    def try_key(self, table: str) -> str:
-        return _get_lock(table, "0")
 
     @override
     def now_binds(self, tx: Transaction, *, in_ms: bool = False) -> dict[str, float]:
@@ -131,8 +121,3 @@ class MySQLDialect(TimesAsParameters):
     @override
     def undecoded(self, text: str) -> str:
         return text
-
-
-def _get_lock(table: str, seconds: str) -> str:
-    name = lock_name(table, ":key")
-    return f"SELECT CASE WHEN get_lock({name}, {seconds}) THEN {name} END FROM DUAL"

@@ -5,12 +5,10 @@ from __future__ import annotations
 from typing_extensions import override
 
 from qstore.backends.database.dialect import ReturningDialect
-from qstore.backends.database.lock_waits import at_most
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import (
     COMMIT_WITHOUT_SYNC,
     LIMIT_LOCK_WAIT,
-    NO_LIMIT,
     SERVER_MILLISECONDS,
     SERVER_NOW,
     Statement,
@@ -33,10 +31,8 @@ class PostgreSQLDialect(ReturningDialect):
     start_of_query = "date_part('epoch', statement_timestamp())"
     ids_table = "unnest(CAST(:ids AS bigint[])) AS value"
     in_ids = "= ANY (CAST(:ids AS bigint[]))"
-    row_id = "ctid"
     limit_lock_wait = LIMIT_LOCK_WAIT
     commit_without_sync = f"(SELECT coalesce({COMMIT_WITHOUT_SYNC}, '')) IS NOT NULL"
-    read_lazily = NO_LIMIT
     no_rows = "WHERE 1 = 0"
     no_table = ""
     quote = '"'
@@ -96,10 +92,6 @@ class PostgreSQLDialect(ReturningDialect):
         return is_chosen(column)
 
     @override
-    def in_query(self, query: str) -> str:
-        return f"= ANY (ARRAY({query}))"
-
-    @override
     def in_unlocked(self, query: str) -> str:
         return f"= ANY (ARRAY({query} FOR UPDATE SKIP LOCKED))"
 
@@ -118,18 +110,6 @@ class PostgreSQLDialect(ReturningDialect):
     @override
     def gets_lock(self, rows: str) -> str:
         return f"(SELECT 1 FROM {rows} FOR NO KEY UPDATE SKIP LOCKED) IS NOT NULL"
-
-    @override
-    def lock_key(self, table: str) -> str:
-        return f"""
-            WITH earlier AS MATERIALIZED (SELECT current_setting('lock_timeout') AS timeout)
-            SELECT {at_most("lock_timeout", "CAST(:timeout AS text)")},
-                   pg_advisory_xact_lock({_hash_of_key(table)}), set_config('lock_timeout', timeout, true)
-              FROM earlier"""
-
-    @override
-    def try_key(self, table: str) -> str:
-        return f"SELECT 1 WHERE pg_try_advisory_xact_lock({_hash_of_key(table)})"
 
     @override
     def position(self, text: str, part: str) -> str:
@@ -158,7 +138,3 @@ class PostgreSQLDialect(ReturningDialect):
     @override
     def undecoded(self, text: str) -> str:
         return text
-
-
-def _hash_of_key(table: str) -> str:
-    return f"hashtextextended(CAST(:key AS text), CAST(CAST('{table}' AS regclass) AS bigint))"

@@ -16,10 +16,8 @@ class SQLiteDialect(TimesAsParameters, ReturningDialect):
     start_of_query = "((julianday('now') - 2440587.5) * 86400.0)"
     ids_table = "json_each(:ids)"
     in_ids = f"IN (SELECT value FROM {ids_table})"
-    row_id = "rowid"
     limit_lock_wait = "1 = 1"
     commit_without_sync = "1 = 1"
-    read_lazily = ""
     no_rows = "WHERE 1 = 0"
     no_table = ""
     quote = '"'
@@ -47,10 +45,6 @@ class SQLiteDialect(TimesAsParameters, ReturningDialect):
         return f"{column} {self.in_ids}"
 
     @override
-    def in_query(self, query: str) -> str:
-        return f"IN ({query})"
-
-    @override
     def in_unlocked(self, query: str) -> str:
         return f"IN ({query})"
 
@@ -69,14 +63,6 @@ class SQLiteDialect(TimesAsParameters, ReturningDialect):
     @override
     def gets_lock(self, rows: str) -> str:
         return "1 = 1"
-
-    @override
-    def lock_key(self, table: str) -> str:
-        return ""
-
-    @override
-    def try_key(self, table: str) -> str:
-        return ""
 
     @override
     def position(self, text: str, part: str) -> str:
