@@ -7,15 +7,18 @@ their primary key, and then writes: see `backends/mysql/transaction.py`.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
-from qstore.backends.database.dialect import Dialect, ReturningDialect, with_returning
+from qstore.backends.database.dialect import Dialect, ReturningDialect
 from qstore.backends.database.transaction import Row, Transaction
+from qstore.backends.mysql.dialect import MySQLDialect
 from qstore.backends.mysql.sql import MOST_KEYS, for_update
 from qstore.backends.mysql.transaction import on_mysql
+from qstore.backends.postgresql.dialect import PostgreSQLDialect
 from qstore.backends.sql import Statement, statement_of
+from qstore.backends.sqlite.dialect import SQLiteDialect
 from qstore.formats.activity import V1_1
 
 _PRIMARY_KEYS = {table.name: [column.name for column in table.primary_key] for table in V1_1.tables}
@@ -49,14 +52,30 @@ def apply(tx: Transaction, sql: Dialect, change: Change, keys: Sequence[Row], bi
     `keys`: if the caller knows them, the primary keys of all rows that can meet the condition. They can save a read,
     but their rows then stay locked even if they do not meet it.
     """
-    returning = with_returning(sql)
-    if returning is None:
-        return find_lock_and_write(tx, _three_statements(change), keys, binds)
-    statement = with_schema(tx, _one_statement(returning, change))
+    return _APPLY[type(sql)](tx, sql, change, keys, binds)
+
+
+def _apply_at_once(
+    tx: Transaction, sql: ReturningDialect, change: Change, _keys: Sequence[Row], binds: dict[str, Any]
+) -> Sequence[Row]:
+    statement = with_schema(tx, _one_statement(sql, change))
     if change.returning:
         return tx.rows(statement, **binds)
     count = tx.change(statement, **binds)
     return [()] * count
+
+
+def _apply_on_mysql(
+    tx: Transaction, _sql: Dialect, change: Change, keys: Sequence[Row], binds: dict[str, Any]
+) -> Sequence[Row]:
+    return find_lock_and_write(tx, _three_statements(change), keys, binds)
+
+
+_APPLY: dict[type[Dialect], Callable[..., Sequence[Row]]] = {
+    SQLiteDialect: _apply_at_once,
+    PostgreSQLDialect: _apply_at_once,
+    MySQLDialect: _apply_on_mysql,
+}
 
 
 def with_schema(tx: Transaction, text: str) -> Statement:

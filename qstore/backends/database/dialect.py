@@ -10,7 +10,6 @@ import json
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
-from functools import cache
 
 import sqlalchemy
 from typing_extensions import override
@@ -43,6 +42,11 @@ class Dialect(ABC):
     @abstractmethod
     def has_skip_scans(self) -> bool:
         """Whether a subquery can enter an index at `>` with a row of values, or with a value of the outer query."""
+
+    @property
+    @abstractmethod
+    def has_conditional_upsert(self) -> bool:
+        """Whether an upsert can have a WHERE for its update, and counts no row if that condition is false."""
 
     @property
     @abstractmethod
@@ -296,12 +300,6 @@ class ReturningDialect(Dialect):
     @abstractmethod
     def unlocked_rows(self, table: str, condition: str) -> str:
         """Return the WHERE condition of a write to the rows that meet `condition`, except locked ones."""
-
-
-@cache
-def with_returning(sql: Dialect) -> ReturningDialect | None:
-    """Return a dialect if it is a `ReturningDialect`. This is faster than `isinstance` of an abstract class."""
-    return sql if isinstance(sql, ReturningDialect) else None
 
 
 class TimesAsParameters(Dialect):

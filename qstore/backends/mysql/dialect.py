@@ -17,6 +17,7 @@ class MySQLDialect(TimesAsParameters):
     has_row_locks = True
     has_arrays = False
     has_skip_scans = False
+    has_conditional_upsert = False
     now = MYSQL_NOW
     clock = MYSQL_NOW
     clock_in_ms = MYSQL_MILLISECONDS

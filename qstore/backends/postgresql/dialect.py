@@ -24,6 +24,7 @@ class PostgreSQLDialect(ReturningDialect):
     has_row_locks = True
     has_arrays = True
     has_skip_scans = True
+    has_conditional_upsert = True
     now = f"(SELECT {SERVER_NOW})"
     clock = SERVER_NOW
     clock_in_ms = SERVER_MILLISECONDS

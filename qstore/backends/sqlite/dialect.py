@@ -13,6 +13,7 @@ class SQLiteDialect(TimesAsParameters, ReturningDialect):
     has_row_locks = False
     has_arrays = False
     has_skip_scans = True
+    has_conditional_upsert = True
     start_of_query = "((julianday('now') - 2440587.5) * 86400.0)"
     ids_table = "json_each(:ids)"
     in_ids = f"IN (SELECT value FROM {ids_table})"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 
 from qstore.activity.changes import Change
-from qstore.backends.database.dialect import Dialect, with_returning
+from qstore.backends.database.dialect import Dialect
 from qstore.calls.parking import WAIT_START, Parked, is_asleep, is_old_signal
 from qstore.calls.steps import Steps
 from qstore.calls.stored import CallId
@@ -51,7 +51,7 @@ class Signals(Table):
     def add(self, name: str, value: str, keep: float) -> bool:
         """Store a signal for `keep` seconds. Returns False, and stores nothing, if a signal of this name is stored."""
         sql = self._sql
-        if with_returning(sql) is not None:
+        if sql.has_conditional_upsert:
             return self._change(_add_sql(sql), name=name, value=value, keep=keep) > 0
         # An upsert cannot tell here whether it has inserted. So add an expired signal, and then replace an expired one.
         expired = {"name": ":name", "value": "''", "kept_until": "0"}
