@@ -242,8 +242,7 @@ class MessageProcessor:
         """
         was_renewed = delivery.duration > delivery.renewal_interval
         backend = backend_of(self._consumer.queue.engine)
-        allows_snapshots = backend.has_row_locks and backend.guards is None
-        can_conflict = self._settings.session is not None and allows_snapshots
+        can_conflict = self._settings.session is not None and backend.allows_snapshots
         if was_renewed and can_conflict:
             self.leases.hold_until_timeout(delivery)
         self._runtime.pause(seconds)

@@ -71,7 +71,7 @@ class Savepoints:
         is_kept = not self._atomic
         guards = backend_of(self._connection).guards
         try:
-            with guards.refusing_commits(self._connection) if guards and self._atomic else nullcontext():
+            with guards.refusing_commits(self._connection) if self._atomic else nullcontext():
                 yield
             is_kept = True
         finally:
