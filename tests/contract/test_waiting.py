@@ -135,7 +135,9 @@ def test_waiting_call_also_gets_messages_of_other_repositories(
 
 
 @pytest.mark.timing
-def test_waiting_claim_gets_only_groups_with_enough_priority(shared_backend: Backend, threads: ThreadPoolExecutor) -> None:
+def test_waiting_claim_gets_only_groups_with_enough_priority(
+    shared_backend: Backend, threads: ThreadPoolExecutor
+) -> None:
     transport = shared_backend.transport()
     waiting = waits(lambda: transport.claim("worker", min_priority=2, wait=60), threads)
     transport.publish("low", Event(kind="placed"), 1)
