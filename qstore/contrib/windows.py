@@ -67,9 +67,12 @@ class SlidingWindow:
     def __init__(self, value: bytes | None, length: int, now: float) -> None:
         start, previous, current = (now, 0, 0) if value is None else _COUNTERS.unpack(value)
         if now >= start + 2 * length:
-            start, previous, current = now, 0, 0
+            start = now
+            previous = current = 0
         elif now >= start + length:
-            start, previous, current = start + length, current, 0
+            start += length
+            previous = current
+            current = 0
         self._length = length
         self._start: float = start
         self.previous: int = previous
