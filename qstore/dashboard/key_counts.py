@@ -39,7 +39,7 @@ _Subject = tuple[str, str]
 
 
 class _Result(NamedTuple):
-    count: KeyCount
+    counted: KeyCount
     duration: float
     ended_at: float
 
@@ -78,7 +78,7 @@ class KeyCounts:
         if thread is not None and is_worth_waiting:
             thread.join(PATIENCE)
         last = self._results.get(subject)
-        return None if last is None else replace(last.count, age=last.age)
+        return None if last is None else replace(last.counted, age=last.age)
 
     def wait(self, timeout: float | None) -> None:
         """Wait until the running counts have ended."""

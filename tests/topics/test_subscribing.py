@@ -92,7 +92,7 @@ def test_many_async_subscribers_need_no_more_connections_or_threads_than_one(kv_
         localkv = AsyncLocalKvRepository(engine)
         topic = localkv.topic("room", int)
         after = await topic.last_id()
-        waiting = [asyncio.create_task(anext(topic.subscribe(after=after))) for _ in range(count + 1)]
+        waiting = [asyncio.ensure_future(anext(topic.subscribe(after=after))) for _ in range(count + 1)]
         watcher = watcher_of(localkv._sync)
         feeds = watcher.feeds
 
@@ -122,7 +122,12 @@ def test_topics_and_queues_share_a_connection_but_not_their_notifications(kv_url
     monkeypatch.setattr(Listener, "slow_poll", 3600)
     monkeypatch.setattr(Announcements, "pause", lambda *_: 3600)  # only notifications cause polls
     queue_polls, poll = [], Watcher._poll
-    monkeypatch.setattr(Watcher, "_poll", lambda *arguments: queue_polls.append(1) or poll(*arguments))
+
+    def count_poll(*arguments):
+        queue_polls.append(1)
+        return poll(*arguments)
+
+    monkeypatch.setattr(Watcher, "_poll", count_poll)
 
     def has_listeners(engine: Engine):
         with engine.connect() as connection:
