@@ -11,7 +11,7 @@ from sqlalchemy.orm import SessionTransaction, sessionmaker
 
 import qstore
 from qstore import Worker
-from qstore.worker.sessions.private_api import check_private_api
+from qstore.compat.sqlalchemy import check_atomic_sessions
 from tests.support import mysql
 from tests.support.conditions import wait_until
 from tests.support.databases import for_worker
@@ -216,7 +216,7 @@ def test_a_worker_refuses_atomic_sessions_if_sqlalchemy_has_changed(file_shop, m
         close(transaction, *arguments, **named)
 
     monkeypatch.setattr(SessionTransaction, "close", close_all)
-    check_private_api.cache_clear()
+    check_atomic_sessions.cache_clear()
     with pytest.raises(qstore.BackendUnsupported, match=r"SQLAlchemy .* atomic=False"):
         drain(file_shop, lambda *_: None, atomic=True)
     assert file_shop.worker(lambda session, _: add(session, 1), atomic=False).drain() == 1

@@ -1,12 +1,4 @@
-"""The private parts of SQLAlchemy that the atomic session needs, and a check that they behave as expected.
-
-`SessionTransaction._connections` maps a connection and its engine to the connection, its transaction, whether the
-session commits it, and whether the session closes the connection.
-
-The public way to control the commit is to bind the session to a connection. But that takes a connection of the pool
-before the handler needs one, runs the listeners of `after_commit` before the real commit, and is ignored by `binds=`
-and Flask-SQLAlchemy.
-"""
+"""The private and undocumented names of SQLAlchemy."""
 
 from __future__ import annotations
 
@@ -19,6 +11,15 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session, SessionTransaction
 
 from qstore.errors import BackendUnsupported
+
+# The connections of a session, for the atomic session. Without them, `check_atomic_sessions` raises an error.
+#
+# `SessionTransaction._connections` maps a connection and its engine to the connection, its transaction, whether the
+# session commits it, and whether the session closes the connection.
+#
+# The public way to control the commit is to bind the session to a connection. But that takes a connection of the pool
+# before the handler needs one, runs the listeners of `after_commit` before the real commit, and is ignored by `binds=`
+# and Flask-SQLAlchemy.
 
 
 def connections_of(transaction: SessionTransaction) -> list[Connection]:
@@ -62,8 +63,8 @@ class _ConnectionsWithHook(dict[Any, Any]):
 
 
 @cache
-def check_private_api() -> None:
-    """Raise BackendUnsupported unless the functions above work with this version of SQLAlchemy."""
+def check_atomic_sessions() -> None:
+    """Raise BackendUnsupported unless the functions for `_connections` work with this version of SQLAlchemy."""
     try:
         calls = _trial()
         problem = None if calls == EXPECTED else f"the calls {', '.join(calls)}"
