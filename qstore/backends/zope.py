@@ -11,6 +11,7 @@ from typing import Any
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session, scoped_session
 
+from qstore.compat.sqlalchemy import listeners_of, uses_connection
 from qstore.errors import InvalidInput
 
 MODULE = "zope.sqlalchemy.datamanager"
@@ -25,14 +26,14 @@ def _session_of(connection: Connection) -> Session | None:
     for reference in sys.modules[MODULE]._SESSION_STATE.keyrefs():
         session: Session | None = reference()
         transaction = None if session is None else session.get_transaction()
-        if transaction is not None and connection in transaction._connections:
+        if transaction is not None and uses_connection(transaction, connection):
             return session
     return None
 
 
 def _registration(session: Session) -> Any:
     """Return the result of `zope.sqlalchemy.register` that applies to a session, or None."""
-    for listener in session.dispatch.after_flush:  # undocumented, but the only way to list the listeners
+    for listener in listeners_of(session).after_flush:
         if isinstance(owner := getattr(listener, "__self__", None), sys.modules[MODULE].ZopeTransactionEvents):
             return owner
     return None

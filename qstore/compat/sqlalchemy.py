@@ -2,15 +2,260 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import inspect
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache, partial
-from typing import Any
+from operator import attrgetter
+from traceback import walk_tb
+from types import FrameType
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import sqlalchemy
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection, Engine, Pool, event
+from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError
 from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.types import TypeEngine
 
+from qstore.compat.missing import missing_name_error
 from qstore.errors import BackendUnsupported
+
+PACKAGE = "SQLAlchemy"
+
+
+def _refusing(name: str, feature: str) -> Callable[..., NoReturn]:
+    """Return a stand-in for a missing function, which raises an error only when it is called."""
+
+    def refuse(*_: object, **__: object) -> NoReturn:
+        raise missing_name_error(PACKAGE, name, feature)
+
+    return refuse
+
+
+# Greenlets. Sync code can use an async driver only through these two functions of the undocumented `sqlalchemy.util`.
+# The public `run_sync` needs a connection or a session. Without them, only async code is refused.
+
+if TYPE_CHECKING:
+    from sqlalchemy.util import await_only as await_only  # noqa: PLC0414  exports the name
+    from sqlalchemy.util import greenlet_spawn as greenlet_spawn  # noqa: PLC0414  exports the name
+else:
+    greenlet_spawn = getattr(sqlalchemy.util, "greenlet_spawn", _refusing("util.greenlet_spawn", "async code"))
+    await_only = (
+        getattr(sqlalchemy.util, "await_", None)  # its name since SQLAlchemy 2.1
+        or getattr(sqlalchemy.util, "await_only", None)
+        or _refusing("util.await_", "async code")
+    )
+
+
+def frame_in_greenlet(frame: FrameType) -> FrameType | None:
+    """For a frame of `greenlet_spawn`, return the innermost frame of the sync code that it runs. Otherwise None.
+
+    Only its local variable `context` has the greenlet. Without it, the stack of a hanging handler lacks the sync code.
+    """
+    if frame.f_code is not greenlet_spawn.__code__:
+        return None
+    return getattr(frame.f_locals.get("context"), "gr_frame", None)
+
+
+# Events
+
+listeners_of: Callable[[Any], Any] = (
+    attrgetter("dispatch")  # unlike a function, it adds no Python call to each commit
+    if hasattr(Session, "dispatch")
+    else _refusing("dispatch", "tasks, topics and workers")
+)
+"""Return an object that has the listeners of a session or connection, in one attribute for each event.
+
+`dispatch` is undocumented, but the event API can neither list the listeners nor call them.
+"""
+
+
+def check_listeners() -> None:
+    """Raise BackendUnsupported unless `listeners_of` works. A listener on all sessions must never get that error."""
+    listeners_of(Session)
+
+
+def listen(connection: Connection, name: str, listener: Callable[..., object]) -> None:
+    """As `event.listen`, also for a connection of an engine from `engine.execution_options()`.
+
+    SQLAlchemy 2.0.25 does not recognize such a connection as a target, although it dispatches its events. Each public
+    way to add a listener makes the same check of the target.
+    """
+    try:
+        event.listen(connection, name, listener)
+    except InvalidRequestError as refusal:
+        try:
+            key = event.registry._EventKey(connection, name, listener, connection)
+        except AttributeError:
+            feature = "an engine from `execution_options()`"
+            alternative = "pass the options to `create_engine`"
+            raise missing_name_error(PACKAGE, "event.registry._EventKey", feature, alternative) from refusal
+        key.listen()
+
+
+# Engines and pools
+
+
+def original_engine(engine: Engine) -> Engine:
+    """Return the engine of which `execution_options` has made a copy, for example for each request of a tenant.
+
+    A copy has no public way to its original. Without `_proxied`, each copy counts as an engine of its own.
+    """
+    proxied = getattr(engine, "_proxied", None)
+    return engine if proxied is None else original_engine(proxied)
+
+
+def skip_reset_on_return(pool: Pool) -> None:
+    """Let a pool of qstore take connections back without a ROLLBACK. `Pool.recreate` takes no options.
+
+    Without `_reset_on_return` or `reset_none`, the pool goes on sending the ROLLBACK.
+    """
+    if hasattr(pool, "_reset_on_return") and hasattr(sqlalchemy.pool, "reset_none"):
+        pool._reset_on_return = sqlalchemy.pool.reset_none
+
+
+def replace_connections(engine: Engine) -> None:
+    """Let the pool of an engine replace each of its present connections at the next checkout.
+
+    Without `_invalidate_time`, this calls the public `dispose`. The connections that are in use then return to a pool
+    that nobody closes, and stay open until the garbage collector finds them.
+    """
+    if hasattr(engine.pool, "_invalidate_time"):
+        engine.pool._invalidate_time = time.time()
+    else:
+        engine.dispose()
+
+
+def is_from_parsing_server_version(error: TypeError) -> bool:
+    """Whether SQLAlchemy got an error from a function of `re`, while it parsed the version of the server.
+
+    The error has no code, so only the name of a private method in the traceback tells. Without that name, this returns
+    False, and the caller raises the error without an explanation.
+    """
+    functions = [frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)]
+    return functions[-2:-1] == ["_get_server_version_info"]
+
+
+# Changes of the isolation level
+
+
+def guard_level_changes(dialect: Any) -> None:
+    """Return a connection to its pool if a change of its isolation level is interrupted.
+
+    This guards the connections of all engines that share a dialect. A second call changes nothing.
+
+    With `execution_options(isolation_level=…)`, SQLAlchemy sends statements after each checkout and before each
+    checkin. It does not expect them to be cancelled. The connection then stays checked out: in the first case until
+    the garbage collector finds it, and in the second case forever. No event surrounds these statements.
+
+    The guard also runs on the application's connections, so it is left out if any of its private names is missing.
+    """
+    set_level = getattr(dialect, "_set_connection_characteristics", None)
+    if set_level is None or isinstance(set_level, partial):
+        return
+    if _can_guard_pool_entries():
+        dialect._set_connection_characteristics = partial(_set_or_discard, set_level)
+
+
+@cache
+def _can_guard_pool_entries() -> bool:
+    """Whether the pool has the names that the guard uses. Its classes have slots, so this needs no connection."""
+    proxy_class = getattr(sqlalchemy.pool, "_ConnectionFairy", None)
+    entry_class = getattr(sqlalchemy.pool, "_ConnectionRecord", None)
+    if not hasattr(proxy_class, "_connection_record") or not hasattr(entry_class, "finalize_callback"):
+        return False
+    check_in = getattr(entry_class, "_checkin_failed", None)
+    return check_in is not None and "_fairy_was_created" in inspect.signature(check_in).parameters
+
+
+def _set_or_discard(set_level: Callable[..., None], connection: Any, options: Mapping[str, Any]) -> None:
+    try:
+        set_level(connection, options)
+    except SQLAlchemyError:  # SQLAlchemy has refused the change, and the caller's transaction goes on
+        raise
+    except BaseException:
+        connection.invalidate()
+        raise
+    entry = connection.connection._connection_record
+    reset_level = entry.finalize_callback.pop()
+    entry.finalize_callback.append(partial(_reset_or_discard, reset_level, entry))
+
+
+def _reset_or_discard(reset_level: Callable[[Any], None], entry: Any, connection: Any) -> None:
+    try:
+        reset_level(connection)
+    except Exception as error:  # noqa: BLE001  the work on the connection is done, so its user must get no error
+        entry.invalidate(error)
+    except BaseException as error:
+        entry._checkin_failed(error, _fairy_was_created=False)
+        raise
+
+
+# Types
+
+
+def variants_of(column_type: TypeEngine[Any]) -> Mapping[str, TypeEngine[Any]] | None:
+    """Return the variants of a type by the names of their dialects. None without `_variant_mapping`."""
+    return getattr(column_type, "_variant_mapping", None)
+
+
+def set_variants(column_type: Any, variants: Mapping[str, TypeEngine[Any]]) -> None:
+    """Replace the mapping that `variants_of` has returned. `with_variant` cannot add an unlisted variant."""
+    column_type._variant_mapping = variants
+
+
+# Transactions and sessions
+
+
+def savepoint_names(connection: Connection) -> list[str]:
+    """Return the names of the open savepoints, the outermost first. Only private attributes have them."""
+    names: list[str] = []
+    nested: Any = connection.get_nested_transaction()
+    try:
+        while nested is not None:
+            names.insert(0, nested._savepoint)
+            nested = nested._previous_nested
+    except AttributeError as error:
+        feature = "a write in a savepoint that begins a transaction on SQLite"
+        alternative = "create the engine with `qstore.open_engine`"
+        raise missing_name_error(PACKAGE, f"NestedTransaction.{error.name}", feature, alternative) from error
+    return names
+
+
+def may_be_flushing(session: Session) -> bool:
+    """Whether a listener of a flush can be running. No public attribute tells. Without `_flushing`, always True."""
+    return bool(getattr(session, "_flushing", True))
+
+
+@contextmanager
+def outside_of_with_block(session: Session) -> Iterator[None]:
+    """Let a session begin a savepoint inside a `with` block whose own savepoint has ended.
+
+    SQLAlchemy refuses that until the block is left, and has no event for its end. Without `_trans_context_manager`,
+    only this case is an error.
+    """
+    attributes = vars(session)
+    block = attributes.pop("_trans_context_manager", None)
+    try:
+        yield
+    except InvalidRequestError as error:
+        if hasattr(Session, "_trans_context_manager"):
+            raise
+        feature = "a commit or rollback inside a `with` block of a task in `tasks.drain`"
+        raise missing_name_error(PACKAGE, "Session._trans_context_manager", feature) from error
+    finally:
+        attributes["_trans_context_manager"] = block
+
+
+def uses_connection(transaction: SessionTransaction, connection: Connection) -> bool:
+    """Whether the transaction of a session uses a connection. A connection has no public way to its session."""
+    try:
+        return connection in transaction._connections
+    except AttributeError as error:
+        feature = "a write on a connection in a process that uses zope.sqlalchemy"
+        raise missing_name_error(PACKAGE, "SessionTransaction._connections", feature, "pass the session") from error
+
 
 # The connections of a session, for the atomic session. Without them, `check_atomic_sessions` raises an error.
 #

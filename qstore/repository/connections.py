@@ -7,7 +7,6 @@ from copy import copy
 from typing import Any, TypeVar, cast
 
 from sqlalchemy import ClauseElement, Connection, Engine
-from sqlalchemy.util import greenlet_spawn
 
 from qstore.backends.aio.database import AsyncDriverDatabase, async_engine_database
 from qstore.backends.backend import backend_of
@@ -23,6 +22,7 @@ from qstore.backends.database.together import (
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sqlite.driver_thread import AiosqliteThreadDatabase
 from qstore.backends.sqlite.probe import on_turso
+from qstore.compat.sqlalchemy import greenlet_spawn
 from qstore.repository.base import AsyncRepository, Repository
 
 AnyRepository = TypeVar("AnyRepository", bound="Repository[Any] | AsyncRepository")

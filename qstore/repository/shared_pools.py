@@ -14,10 +14,10 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Engine, QueuePool, event
-from sqlalchemy.util import greenlet_spawn
 
 from qstore.backends.backend import backend_of
 from qstore.backends.database.cancellation import finish_if_cancelled
+from qstore.compat.sqlalchemy import greenlet_spawn, original_engine
 from qstore.repository.base import AsyncRepository, Repository
 from qstore.repository.connections import engine_behind, needs_dedicated_pool, on_engine
 
@@ -130,7 +130,7 @@ class PoolShare:
 
 
 def _pool_of(engine: Engine) -> _SharedPool:
-    engine = _original(engine)
+    engine = original_engine(engine)
     pools: dict[_Scope, _SharedPool] | None = vars(engine).get(_POOLS)
     if pools is None:
         pools = vars(engine).setdefault(_POOLS, {})
@@ -142,7 +142,7 @@ def _pool_of(engine: Engine) -> _SharedPool:
 
 def _close_with_engine(engine: Engine) -> None:
     """Close the pool of this process now, or with its last user. A forked child leaves its parent's pool alone."""
-    engine = _original(engine)
+    engine = original_engine(engine)
     shared = vars(engine).get(_POOLS, {}).get((engine, os.getpid(), None))
     if shared is None:
         return
@@ -150,9 +150,3 @@ def _close_with_engine(engine: Engine) -> None:
     must_close = shared.leave(engine)
     if must_close:
         shared.pool.dispose()
-
-
-def _original(engine: Engine) -> Engine:
-    """Return the engine of which `execution_options` has made a copy, for example for each request of a tenant."""
-    proxied = getattr(engine, "_proxied", None)  # private: a copy has no public way to its original
-    return engine if proxied is None else _original(proxied)

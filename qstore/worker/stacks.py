@@ -11,7 +11,7 @@ from traceback import walk_stack
 from types import FrameType, FunctionType, TracebackType
 from typing import Any, NamedTuple, TypeAlias
 
-from sqlalchemy.util import greenlet_spawn
+from qstore.compat.sqlalchemy import frame_in_greenlet
 
 Runner: TypeAlias = "int | weakref.ref[asyncio.Task[Any]]"
 """The id of a thread, or an asyncio task."""
@@ -98,12 +98,8 @@ def _with_callers(innermost: FrameType | None) -> list[FrameType]:
 
 
 def _awaited_by(coroutine: Any) -> Iterator[FrameType]:
-    """Yield the frames of a chain of suspended coroutines, and of the sync code that they run in greenlets.
-
-    The local variable `context` of SQLAlchemy's `greenlet_spawn` is the greenlet.
-    """
+    """Yield the frames of a chain of suspended coroutines, and of the sync code that they run in greenlets."""
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:
         yield frame
-        if frame.f_code is greenlet_spawn.__code__:
-            yield from _with_callers(getattr(frame.f_locals.get("context"), "gr_frame", None))
+        yield from _with_callers(frame_in_greenlet(frame))
         coroutine = coroutine.cr_await

@@ -17,10 +17,10 @@ from inspect import ismethod
 from typing import Any, TypeVar
 
 from sqlalchemy import Connection, Engine, NullPool, Pool, PoolProxiedConnection, event
-from sqlalchemy.util import greenlet_spawn
 
 from qstore.backends.database.cancellation import finish_if_cancelled
 from qstore.backends.database.errors import ERRORS, sqlstate
+from qstore.compat.sqlalchemy import greenlet_spawn
 from qstore.errors import QstoreError
 
 R = TypeVar("R")

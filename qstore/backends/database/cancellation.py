@@ -13,7 +13,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
-from sqlalchemy.util import greenlet_spawn
+from qstore.compat.sqlalchemy import greenlet_spawn
 
 R = TypeVar("R")
 

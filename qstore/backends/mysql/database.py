@@ -20,10 +20,10 @@ from qstore.backends.database.retries import RETRY_DELAYS, sleep
 from qstore.backends.database.silence import end_silent_pings
 from qstore.backends.database.transaction import Cleanup, Row, StoreContext, Transaction
 from qstore.backends.mysql.engine import connected, is_prepared, note_answer, seems_alive
-from qstore.backends.mysql.level_changes import guard_level_changes
 from qstore.backends.mysql.outages import RunningConnections
 from qstore.backends.mysql.settings import own_settings
 from qstore.backends.mysql.transaction import MySQLTransaction, uses_autocommit
+from qstore.compat.sqlalchemy import guard_level_changes, replace_connections
 from qstore.errors import QstoreError
 
 Ts = TypeVarTuple("Ts")
@@ -117,8 +117,7 @@ class MySQLEngineDatabase(EngineDatabase):
 
     @override
     def _replace_connections(self) -> None:
-        # Private: after `dispose`, the connections that are in use would return to a pool that nobody closes.
-        self._engine.pool._invalidate_time = time.time()
+        replace_connections(self._engine)
 
     def _run(
         self, operation: Callable[..., R], args: tuple[Any, ...], undo: Undo[R] | None, run_once: Callable[..., None]

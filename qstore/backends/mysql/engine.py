@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import URL, Connection, Engine, Pool, create_engine, event
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.pool import reset_none
 
 from qstore.backends.database.application_loop import with_pool
 from qstore.backends.database.errors import display_name, in_one_line, is_disconnect, without_passwords
@@ -20,6 +19,7 @@ from qstore.backends.database.sockets import has_input, mysql_socket
 from qstore.backends.mysql.server import check_database
 from qstore.backends.mysql.settings import POOL_LEVEL, Timeouts
 from qstore.backends.sql import LOCK_TIMEOUT
+from qstore.compat.sqlalchemy import skip_reset_on_return
 from qstore.errors import BackendUnsupported, StoreBusy
 
 if TYPE_CHECKING:
@@ -64,8 +64,7 @@ def new_prepared_pool(engine: Engine) -> Pool:
     That saves three round trips in each write, and four more if `execution_options` has set the isolation level.
     """
     pool = engine.pool.recreate()
-    # Private: `recreate` takes no options. Each transaction has ended by then, and the reset would send a ROLLBACK.
-    pool._reset_on_return = reset_none
+    skip_reset_on_return(pool)  # each transaction has ended by then
 
     @event.listens_for(pool, "connect")
     def set_up_session(connection: Any, _record: object) -> None:
@@ -96,7 +95,7 @@ def with_polling_pool(engine: Engine) -> Engine:
     SQLAlchemy would set and reset that level at each use, each time with a COMMIT.
     """
     pool = engine.pool.recreate()
-    pool._reset_on_return = reset_none  # as in `new_prepared_pool`
+    skip_reset_on_return(pool)  # as in `new_prepared_pool`
     options = dict(engine.get_execution_options())
     if options.get("isolation_level") != "READ COMMITTED":
         return with_pool(engine, pool)

@@ -11,14 +11,13 @@ from typing import Any
 from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry
-from sqlalchemy.util import await_only, greenlet_spawn
 
 from qstore.backends.database.silence import shut_down
 from qstore.backends.database.sockets import has_input, mysql_socket
 from qstore.backends.mysql.guard import note_rollbacks
-from qstore.backends.mysql.level_changes import guard_level_changes
 from qstore.backends.mysql.settings import with_worker
 from qstore.backends.mysql.transaction import SENT_AT
+from qstore.compat.sqlalchemy import await_only, greenlet_spawn, guard_level_changes
 
 CONNECT_TIMEOUT = 30
 """Seconds for which a new connection waits for the server's greeting. Most drivers limit only the TCP handshake."""

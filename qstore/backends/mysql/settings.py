@@ -14,9 +14,9 @@ from weakref import WeakSet
 from sqlalchemy import Connection, Dialect, Engine
 
 from qstore.backends.database import lock_waits
-from qstore.backends.database.listening import listen
 from qstore.backends.mysql.server import server_of
 from qstore.backends.sql import LOCK_TIMEOUT
+from qstore.compat.sqlalchemy import listen
 from qstore.errors import InvalidInput
 
 with_worker: WeakSet[Dialect] = WeakSet()

@@ -20,13 +20,13 @@ from sqlalchemy.exc import DBAPIError
 from typing_extensions import override
 
 from qstore.backends.database.errors import MYSQL_NO_SAVEPOINT, display_name, mysql_code
-from qstore.backends.database.listening import listen
 from qstore.backends.database.lock_waits import KeyLocked
 from qstore.backends.database.transaction import Cleanup, ConnectionTransaction, Row, StoreContext, Transaction
 from qstore.backends.mysql.server import known_server, server_with_store
 from qstore.backends.mysql.settings import limited_waits, may_have_snapshot, release_after_commit
 from qstore.backends.sql import BATCH_ROWS, MYSQL_NOW, BatchStatement, Statement
 from qstore.common.validation import HIGHEST_INTEGER
+from qstore.compat.sqlalchemy import listen
 from qstore.errors import InvalidInput
 
 _NOW = Statement(f"SELECT {MYSQL_NOW}")

@@ -11,8 +11,8 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Connection, Transaction
 
 from qstore.backends.database.errors import ERRORS
-from qstore.backends.database.listening import listen
 from qstore.backends.postgresql.engine import commits_each_statement
+from qstore.compat.sqlalchemy import listen
 
 Write = Callable[[Connection], object]
 

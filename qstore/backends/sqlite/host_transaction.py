@@ -20,14 +20,13 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Engine, Transaction
 from sqlalchemy.exc import DBAPIError, OperationalError
-from sqlalchemy.util import await_only
 
 from qstore.backends.database.cancellation import raise_if_cancelled
 from qstore.backends.database.errors import display_name, is_busy
-from qstore.backends.database.listening import listen
 from qstore.backends.database.watcher import threads_are_greenlets
 from qstore.backends.sqlite.aiosqlite_calls import call_in_thread
 from qstore.backends.sqlite.write_lock import WriteLock
+from qstore.compat.sqlalchemy import await_only, listen, savepoint_names
 from qstore.errors import BackendUnsupported, StoreBusy
 
 TAKE_WRITE_LOCK = "PRAGMA incremental_vacuum(1)"
@@ -316,7 +315,7 @@ def _begin_below_savepoints(connection: Connection) -> None:
     transaction = connection.get_transaction()
     if transaction is None or transaction in _begun or _has_written(connection):
         return
-    names = _savepoint_names(connection)
+    names = savepoint_names(connection)
     take_write_lock(connection)  # waits for other writers, and fails if what the application has read is outdated
     version = _data_version(connection)
     connection.exec_driver_sql(f"RELEASE {names[0]}")
@@ -331,16 +330,6 @@ def _begin_below_savepoints(connection: Connection) -> None:
             f"{display_name(connection.engine)}: another connection has written since the savepoint began, so what it"
             " has read may be outdated. Nothing was written. Roll back, and repeat the transaction"
         )
-
-
-def _savepoint_names(connection: Connection) -> list[str]:
-    """The names of the open savepoints, the outermost first. Only private attributes of SQLAlchemy have them."""
-    names: list[str] = []
-    nested: Any = connection.get_nested_transaction()
-    while nested is not None:
-        names.insert(0, nested._savepoint)
-        nested = nested._previous_nested
-    return names
 
 
 def _data_version(connection: Connection) -> object:

@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from sqlalchemy import Connection
-from sqlalchemy.util import await_only
 from typing_extensions import override
 
 from qstore.backends.database.engine_watcher import EngineWatcher
@@ -19,6 +18,7 @@ from qstore.backends.database.transaction import Row, StoreContext
 from qstore.backends.database.watcher import Watcher
 from qstore.backends.sqlite.aiosqlite_calls import call_in_thread, plain_cursor
 from qstore.backends.sqlite.group_commit import GroupCommit, SQLiteTransaction
+from qstore.compat.sqlalchemy import await_only, listeners_of
 
 R = TypeVar("R")
 
@@ -182,6 +182,6 @@ def _direct_cursor(driver: object) -> sqlite3.Cursor | None:
 
 def _is_observed(connection: Connection) -> bool:
     """Whether SQLAlchemy logs the statements of a connection, or a listener of all engines gets them."""
-    listeners: Any = connection.dispatch  # SQLAlchemy does not document it, and has no other way to ask for listeners
+    listeners = listeners_of(connection)
     is_logged = connection.engine.logger.isEnabledFor(logging.INFO)
     return bool(is_logged or listeners.before_cursor_execute or listeners.after_cursor_execute)

@@ -7,11 +7,10 @@ import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from sqlalchemy.util import await_only
-
 from qstore.backends.aio.binds import is_async
 from qstore.backends.binds import Bind
 from qstore.common.validation import Seconds, seconds
+from qstore.compat.sqlalchemy import await_only
 from qstore.errors import CallFailed, InvalidInput, NoResult, NotFinished, short_repr
 from qstore.tasks.arguments.parameters import Parameters
 from qstore.tasks.binds import check_bind, has_own_transactions, on_bind

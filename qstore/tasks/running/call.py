@@ -15,13 +15,13 @@ from functools import partial
 from typing import Any
 
 from sqlalchemy.orm import Session
-from sqlalchemy.util import greenlet_spawn
 
 from qstore.calls.ending import STORED_FOR, end_calls
 from qstore.calls.origins import Origin
 from qstore.calls.steps import Steps
 from qstore.calls.stored import StoredCall, result_key
 from qstore.calls.stores import CallStores
+from qstore.compat.sqlalchemy import greenlet_spawn
 from qstore.errors import InvalidInput, short_repr
 from qstore.localkv.keys import check_value
 from qstore.tasks.current import CurrentMessage, message_of

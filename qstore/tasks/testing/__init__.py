@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 from pydantic import TypeAdapter
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session, scoped_session
-from sqlalchemy.util import await_only
 
 from qstore.backends.binds import CallerTransaction, write_for
 from qstore.backends.commit_writes import expect_no_commit, has_pending, write_pending
@@ -22,6 +21,7 @@ from qstore.calls.steps import Steps
 from qstore.calls.steps.undos import marker_of
 from qstore.calls.stored import CallId, StoredCall
 from qstore.calls.stores import CallStores, by_queue
+from qstore.compat.sqlalchemy import await_only
 from qstore.errors import InvalidInput, QstoreError
 from qstore.localkv.lock_state import lock_observer
 from qstore.localqueue import ReceivedMessage

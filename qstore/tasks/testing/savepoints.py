@@ -16,6 +16,7 @@ from qstore.backends import commit_writes
 from qstore.backends.backend import backend_of
 from qstore.backends.identity import SET_LOCAL, acting_as, identity_of
 from qstore.backends.zope import current_transaction
+from qstore.compat.sqlalchemy import listeners_of, outside_of_with_block
 from qstore.worker.logs import log
 
 ZOPE_EVENTS = (
@@ -130,13 +131,8 @@ class Savepoints:
 
     def _begin_next(self) -> None:
         """Begin the savepoint for the task's next transaction, also inside a `with` block whose savepoint has ended."""
-        # Private: SQLAlchemy refuses a savepoint until the block is left, and has no event for that.
-        attributes = vars(self._session)
-        block = attributes.pop("_trans_context_manager", None)
-        try:
+        with outside_of_with_block(self._session):
             self._transaction_savepoint = self._begin(nested=True)
-        finally:
-            attributes["_trans_context_manager"] = block
 
     def _release(self, savepoint: SessionTransaction) -> Exception | None:
         """Release a savepoint. Returns the error of a listener of `after_commit`, if there is one."""
@@ -239,7 +235,7 @@ def in_place_of_zope(session: Session, savepoints: Savepoints) -> Iterator[Calla
 
 def _zope_registrations(session: Session) -> set[Any]:
     """Return the objects with which `zope.sqlalchemy.register` listens to a session."""
-    owners = (getattr(listener, "__self__", None) for listener in session.dispatch.after_flush)
+    owners = (getattr(listener, "__self__", None) for listener in listeners_of(session).after_flush)
     return {owner for owner in owners if type(owner).__name__ == "ZopeTransactionEvents"}
 
 
