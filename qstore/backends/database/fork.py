@@ -12,6 +12,8 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Engine, Pool, event
 
+from qstore.compat import asyncpg
+
 
 def renew_pool_after_fork(
     engine: Engine,
@@ -33,7 +35,7 @@ class Sockets:
     locks would remain until its children have ended, too.
     """
 
-    def __init__(self, pool: Pool, descriptor_of: Callable[[Any], int]) -> None:
+    def __init__(self, pool: Pool, descriptor_of: Callable[[Any], int | None]) -> None:
         self._descriptor_of = descriptor_of
         self._connections: WeakSet[Any] = WeakSet()
         event.listen(pool, "connect", self._connected)
@@ -41,27 +43,25 @@ class Sockets:
     def close_in_child(self) -> None:
         """Close the sockets in a forked child, without a message to the server.
 
-        Each file descriptor then refers to /dev/null, so that the driver finds a dead connection.
+        Each file descriptor then refers to /dev/null, so that the driver finds a dead connection. An unknown socket
+        stays open.
         """
         with suppress(OSError), open(os.devnull) as devnull:  # if no file descriptor is left, the sockets stay open
             for number in map(self._descriptor_of, self._connections):
-                if number >= 0 and S_ISSOCK(os.fstat(number).st_mode):
+                if number is None or number < 0:
+                    continue
+                if S_ISSOCK(os.fstat(number).st_mode):
                     os.dup2(devnull.fileno(), number, inheritable=False)
 
     def _connected(self, _connection: object, record: Any) -> None:
         self._connections.add(record.driver_connection)
 
 
-def socket_fd(connection: Any) -> int:
-    """Return the file descriptor of the socket of a PostgreSQL connection. -1 if it is closed."""
+def socket_fd(connection: Any) -> int | None:
+    """Return the file descriptor of a PostgreSQL connection. -1 if it is closed, and None if it is unknown."""
     if hasattr(connection, "fileno"):  # psycopg and psycopg2
         return -1 if connection.closed else int(connection.fileno())
-    if connection.is_closed() or not hasattr(connection, "_transport"):  # asyncpg has no public attribute
-        return -1
-    try:
-        return int(connection._transport.get_extra_info("socket").fileno())
-    except AttributeError:  # TLS drops the socket one turn of the event loop before the connection is closed
-        return -1
+    return asyncpg.socket_fd(connection)
 
 
 class _ForkHooks:

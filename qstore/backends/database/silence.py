@@ -16,11 +16,14 @@ from qstore.backends.database.sockets import is_of_mysql, mysql_socket
 def shut_down(driver_connection: Any) -> None:
     """Shut down the socket of a connection, from any thread. A statement that waits for an answer fails at once.
 
-    The file descriptor stays open until the driver closes it.
+    The file descriptor stays open until the driver closes it. If the socket is unknown, the statement goes on waiting.
     """
     with suppress(Exception):  # the connection has just been closed: each driver has its own error for that
         descriptor_of = mysql_socket if is_of_mysql(driver_connection) else socket_fd
-        borrowed = socket.socket(fileno=descriptor_of(driver_connection))
+        number = descriptor_of(driver_connection)
+        if number is None:
+            return
+        borrowed = socket.socket(fileno=number)
         try:
             borrowed.shutdown(socket.SHUT_RDWR)
         finally:

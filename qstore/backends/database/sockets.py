@@ -5,6 +5,8 @@ from __future__ import annotations
 import select
 from typing import Any
 
+from qstore.compat import aiomysql, asyncmy, pymysql
+
 
 def has_input(number: int) -> bool:
     """Whether a socket has something to read. An idle connection has nothing, unless the server has closed it."""
@@ -20,10 +22,12 @@ def is_of_mysql(connection: Any) -> bool:
     return hasattr(connection, "thread_id")
 
 
-def mysql_socket(connection: Any) -> int:
-    """Return the file descriptor of a driver's connection, or -1 if it is closed. Only mysqlclient has a public way."""
-    if hasattr(connection, "fileno"):
+def mysql_socket(connection: Any) -> int | None:
+    """Return the file descriptor of a driver's connection. -1 if it is closed, and None if the driver does not tell."""
+    if hasattr(connection, "fileno"):  # mysqlclient
         return connection.fileno() if connection.open else -1
-    transport = getattr(connection, "_transport", None) or getattr(connection, "_writer", None)  # asyncmy, aiomysql
-    socket = getattr(connection, "_sock", None) if transport is None else transport.get_extra_info("socket")
-    return -1 if socket is None else int(socket.fileno())
+    for driver in (asyncmy, aiomysql, pymysql):
+        number: int | None = driver.socket_fd(connection)
+        if number is not None:
+            return number
+    return None

@@ -123,7 +123,9 @@ def seems_alive(connection: Connection) -> bool:
     if time.monotonic() > connection.info.get(_ANSWERED_AT, -math.inf) + 1:
         return False
     socket = mysql_socket(connection.connection.driver_connection)
-    return socket >= 0 and not has_input(socket)
+    if socket is None or socket < 0:
+        return False
+    return not has_input(socket)
 
 
 def check_driver(driver: str) -> None:

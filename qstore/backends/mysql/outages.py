@@ -17,6 +17,7 @@ from qstore.backends.database.sockets import has_input, mysql_socket
 from qstore.backends.mysql.guard import note_rollbacks
 from qstore.backends.mysql.settings import with_worker
 from qstore.backends.mysql.transaction import SENT_AT
+from qstore.compat.pymysql import can_end_read_timeout, end_read_timeout
 from qstore.compat.sqlalchemy import await_only, greenlet_spawn, guard_level_changes
 
 CONNECT_TIMEOUT = 30
@@ -73,7 +74,7 @@ def sessions_on_server(connection: Connection) -> tuple[int, list[int]]:
 
 def session_of(driver: Any) -> int | None:
     """Return the id of the session of a driver's connection. None if the connection is closed."""
-    return None if mysql_socket(driver) < 0 else int(driver.thread_id())
+    return None if mysql_socket(driver) == -1 else int(driver.thread_id())
 
 
 def _note_use(_connection: object, entry: ConnectionPoolEntry) -> None:
@@ -84,6 +85,8 @@ def _replace_if_closed(_connection: object, entry: ConnectionPoolEntry, _proxy: 
     """Let the pool connect again after `wait_timeout` or a restart. Otherwise, a handler would lose an attempt."""
     if _WAS_USED in entry.info:
         socket = mysql_socket(entry.driver_connection)
+        if socket is None:  # to take an unknown socket for a closed one would cost a login at each checkout
+            return
         if socket < 0 or has_input(socket):
             raise DisconnectionError
 
@@ -93,9 +96,10 @@ def _connect_in_time(dialect: Dialect, _entry: object, arguments: list[Any], nam
     seconds = named.get("connect_timeout") or CONNECT_TIMEOUT
     if dialect.is_async:
         return await_only(_connect_async(dialect, arguments, named, seconds))
-    if dialect.driver == "pymysql" and "read_timeout" not in named:
-        connection: Any = dialect.connect(*arguments, **named, read_timeout=seconds)
-        connection._read_timeout = None  # private: PyMySQL has no option that limits only the greeting
+    needs_read_timeout = dialect.driver == "pymysql" and "read_timeout" not in named
+    if needs_read_timeout and can_end_read_timeout():
+        connection = dialect.connect(*arguments, **named, read_timeout=seconds)
+        end_read_timeout(connection)
         return connection
     named["connect_timeout"] = seconds
     return None

@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from qstore.backends.sqlite.engine import prepare
 from qstore.backends.sqlite.file import StoreFile
+from qstore.compat.aiosqlite import with_daemon_thread
 
 
 def create(file: StoreFile) -> AsyncEngine:
@@ -28,9 +29,4 @@ def create(file: StoreFile) -> AsyncEngine:
 
 def threaded_connection(connect: Callable[[], Any], *_: Any, **__: Any) -> aiosqlite.Connection:
     """Return an aiosqlite connection that calls `connect` in a daemon thread of its own."""
-    connection = aiosqlite.Connection(connect, 64)
-    # aiosqlite has no public name for the thread. If it is no daemon, a program that does not close its engine never
-    # ends. Before aiosqlite 0.22 the connection is the thread.
-    thread: Any = getattr(connection, "_thread", connection)
-    thread.daemon = True
-    return connection
+    return with_daemon_thread(partial(aiosqlite.Connection, connect, 64))

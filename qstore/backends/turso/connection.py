@@ -24,6 +24,7 @@ from typing import Any
 from qstore.backends.database.errors import BUSY_TIMEOUT, is_busy
 from qstore.backends.sqlite.file_lock import FileLock
 from qstore.backends.turso.statements import Result, Statements, Values
+from qstore.compat.pyturso import native_connection
 from qstore.errors import BackendUnsupported, FormatError
 
 FEATURES = "multiprocess_wal"
@@ -84,7 +85,7 @@ class SharedConnection:
         self._file_lock = FileLock(path)
         try:
             self._connection = self._file_lock.open(lambda: _connect(turso, path))
-            self._native: Any = self._connection._conn  # pyturso has no public way to keep a prepared statement
+            self._native: Any = native_connection(self._connection)
             self._statements = Statements(turso, self._native)
             _check_index(path)
         except BaseException:

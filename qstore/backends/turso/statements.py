@@ -9,6 +9,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from qstore.compat.pyturso import statuses
+
 MAX_STATEMENTS = 100
 """The number of prepared statements that the cache keeps."""
 
@@ -41,7 +43,7 @@ class Statements:
     """The prepared statements of one turso connection."""
 
     def __init__(self, turso: Any, connection: Any) -> None:
-        self._status: Any = turso.lib.Status
+        self._status = statuses(turso)
         self._connection = connection
         self._prepared: OrderedDict[str, _Prepared] = OrderedDict()
 
