@@ -16,7 +16,6 @@ from collections.abc import Iterable
 from typing import Any
 
 from alembic import context
-from alembic.runtime.migration import MigrationStep
 from alembic.util import CommandError
 from sqlalchemy import URL, Connection, create_engine
 
@@ -31,6 +30,7 @@ from qstore.backends.servers import is_of_server
 from qstore.backends.sqlite.probe import on_turso
 from qstore.backends.targets import read_file_name
 from qstore.backends.urls import of_file
+from qstore.compat.alembic import Step, info_of, plan_options, replace_revision_map, running_command, step_of
 from qstore.errors import QstoreError
 from qstore.formats import ACTIVITY, ALL_FORMATS, FORMATS, LOCALKV_V2
 from qstore.formats.naming import SERVER, Naming
@@ -43,10 +43,10 @@ from qstore.migrate.steps import Migration
 ARGUMENTS = {"data_dir", "url", "prefix", "schema", "drop_data"}
 
 
-def upgrade_all_branches(current: tuple[str, ...], _migration_context: object) -> list[MigrationStep]:
+def upgrade_all_branches(current: tuple[str, ...], _migration_context: object) -> list[Step]:
     """Return the steps of `upgrade heads`. Alembic refuses `head` if there are several branches."""
     missing = list(context.script.iterate_revisions("heads", current, implicit_base=True))
-    return [MigrationStep.upgrade_from_script(context.script.revision_map, each) for each in reversed(missing)]
+    return [step_of(context.script, each) for each in reversed(missing)]
 
 
 class Command:
@@ -61,22 +61,19 @@ class Command:
             raise CommandError("-x drop_data takes yes, or is left out")
         self.naming = Naming(self.given.get("prefix"), self.given.get("schema"))
         context.configure(dialect_name="sqlite")
-        # Alembic has no documented way to tell env.py which command runs, or to add revisions for one command. So
-        # this class reads the undocumented `opts`, and replaces `script.revision_map`.
-        options = context.get_context().opts
-        self.plan = options["fn"]  # returns the steps of the command for the revisions in a database
-        self.writes = "destination_rev" in options
-        self.checks = self.plan.__qualname__.startswith("check.")  # `alembic check`
-        if not self.writes and not self.checks and "dont_mutate" not in options:
+        command = running_command(context.get_context())
+        self.plan = command.plan
+        self.writes = command.writes
+        self.checks = command.name == "check"
+        if not self.writes and not self.checks and not command.only_reads:
             raise CommandError("the mapped classes do not describe the whole schema: omit --autogenerate")
-        destinations = options.get("destination_rev", ())  # localkv@head or localkv.v1, for example
-        destinations = (destinations,) if isinstance(destinations, str) else destinations
-        if destinations == ("head",) and self.plan.__qualname__.startswith("upgrade."):
+        destinations = command.destinations  # localkv@head or localkv.v1, for example
+        if destinations == ("head",) and command.name == "upgrade":
             self.plan = upgrade_all_branches
         self.named = [store for store in FORMATS if any(re.match(rf"{store}[.@]", each) for each in destinations)]
         self.names_activity = any(re.match(rf"{ACTIVITY.store}[.@]", each) for each in destinations)
-        if LOCALKV_V2.marker in (*destinations, options.get("starting_rev")):
-            context.script.revision_map = all_revisions()
+        if LOCALKV_V2.marker in (*destinations, command.starting_revision):
+            replace_revision_map(context.script, all_revisions())
         self.corrected: dict[str | None, str | None] = {}  # revisions in the version table that a marker contradicts
 
     def run(self) -> None:
@@ -191,19 +188,19 @@ class Command:
     def load_revisions_for(self, state: StoreState) -> None:
         """Let Alembic see the revision `localkv.v2` if the store has this format."""
         if state.format is LOCALKV_V2:
-            context.script.revision_map = all_revisions()
+            replace_revision_map(context.script, all_revisions())
 
     def migrate(self, stores: Iterable[str], **options: Any) -> None:
         """Run the command's steps for these stores."""
         undone = set[str]()
 
-        def steps(current: Any, migration_context: Any) -> list[MigrationStep]:
+        def steps(current: Any, migration_context: Any) -> list[Step]:
             if self.named and not self.names_activity and not set(self.named) & set(stores):
                 return []  # Alembic would refuse to downgrade this file to the revision of another file
             planned = self.plan(tuple(self.corrected.get(each, each) for each in current), migration_context)
-            chosen = [each for each in planned if each.info.up_revision_ids[0].partition(".")[0] in stores]
-            chosen.sort(key=lambda each: each.info.up_revision_ids[0].startswith(ACTIVITY.store))  # after its queue
-            undone.update(each.info.up_revision_ids[0] for each in chosen if not each.info.is_upgrade)
+            chosen = [each for each in planned if info_of(each).up_revision_ids[0].partition(".")[0] in stores]
+            chosen.sort(key=lambda each: info_of(each).up_revision_ids[0].startswith(ACTIVITY.store))  # after its queue
+            undone.update(info_of(each).up_revision_ids[0] for each in chosen if not info_of(each).is_upgrade)
             if migration.connection is not None and commits_ddl(migration.connection.dialect):
                 migration.rehearse_downgrade()
             return chosen
@@ -212,7 +209,7 @@ class Command:
             version_table=self.naming.version_table,
             version_table_schema=self.naming.schema,
             transactional_ddl=True,
-            fn=steps,
+            **plan_options(steps),
             **options,
         )
         migration = Migration(context.get_context(), self.naming, "drop_data" in self.given, undone)

@@ -12,19 +12,15 @@ from sqlalchemy import Connection
 from sqlalchemy.orm import Session, scoped_session
 
 from qstore.compat.sqlalchemy import listeners_of, uses_connection
+from qstore.compat.transaction import resources_of
+from qstore.compat.zope_sqlalchemy import MODULE, joined_sessions, rejoin
 from qstore.errors import InvalidInput
-
-MODULE = "zope.sqlalchemy.datamanager"
 
 
 def _session_of(connection: Connection) -> Session | None:
-    """Return the managed session that uses a connection, for callers that pass `session.connection()`.
-
-    This reads private attributes: neither SQLAlchemy nor zope.sqlalchemy has a public way from a connection to its
-    session, and a listener would change all sessions when qstore is imported.
-    """
-    for reference in sys.modules[MODULE]._SESSION_STATE.keyrefs():
-        session: Session | None = reference()
+    """Return the managed session that uses a connection, for callers that pass `session.connection()`."""
+    for reference in joined_sessions():
+        session = reference()
         transaction = None if session is None else session.get_transaction()
         if transaction is not None and uses_connection(transaction, connection):
             return session
@@ -54,13 +50,8 @@ def current_transaction(manager: Any) -> Any:
 
 
 def follow_transaction(manager: Any, session: Session) -> None:
-    """Let a manager commit the session's current transaction, and not an earlier one that a task has rolled back.
-
-    zope.sqlalchemy joins a session once for each of the manager's transactions, and has no public way to do so again.
-    """
-    for resource in manager.get()._resources:
-        if getattr(resource, "session", None) is session:
-            resource.tx = session.get_transaction()
+    """Let a manager commit the session's current transaction, and not an earlier one that a task has rolled back."""
+    rejoin(resources_of(manager.get()), session)
 
 
 def announce_write(bind: Connection | Session | scoped_session[Any]) -> None:

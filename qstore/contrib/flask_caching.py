@@ -11,6 +11,7 @@ from flask import Flask
 from flask_caching.backends.base import BaseCache
 from typing_extensions import override
 
+from qstore.compat.cachelib import timeout_in_seconds
 from qstore.contrib.keyspace import Keyspace
 from qstore.contrib.pickles import OUTDATED, note_outdated
 from qstore.errors import InvalidInput
@@ -129,5 +130,5 @@ class QstoreCache(BaseCache):
             return None
 
     def _ttl(self, timeout: Timeout) -> int | None:
-        seconds = self._normalize_timeout(timeout)
+        seconds = timeout_in_seconds(self, timeout)
         return None if seconds == 0 else max(seconds, 0)

@@ -16,6 +16,7 @@ from qstore.backends import commit_writes
 from qstore.backends.backend import backend_of
 from qstore.backends.identity import SET_LOCAL, acting_as, identity_of
 from qstore.backends.zope import current_transaction
+from qstore.compat.flask_sqlalchemy import extension_of
 from qstore.compat.sqlalchemy import listeners_of, outside_of_with_block
 from qstore.worker.logs import log
 
@@ -192,8 +193,7 @@ class _Transaction:
 @contextmanager
 def in_each_app_context(session: Session) -> Iterator[None]:
     """Let `db.session` of Flask-SQLAlchemy be the test's session, also in an application context of `around`."""
-    # A session of Flask-SQLAlchemy has no public way to its extension, and a test need not have an application context.
-    scoped = getattr(getattr(session, "_db", None), "session", None)
+    scoped = getattr(extension_of(session), "session", None)
     with ExitStack() as stack:
         if isinstance(scoped, scoped_session):
             stack.callback(setattr, scoped.registry, "createfunc", scoped.registry.createfunc)
