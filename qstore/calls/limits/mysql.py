@@ -2,7 +2,7 @@
 
 Each key has a named lock, which `Transaction.lock_key` releases after the commit. To admit a call is one statement for
 the lock of each key, one that adds its slots, and `_UNPARK`. To wake calls is to lock the key, read the room and the
-oldest waiters, mark them as woken, and call `make_due` of their queues.
+oldest waiters, mark them as woken, and call `make_due` of their queues. A waiter is woken if its `until` has passed.
 
 In `parked.key`, `+` precedes the key for a call that resumes. A woken call stays a waiter for `RESERVED_FOR` seconds.
 """
@@ -213,7 +213,7 @@ class MySQLLimits(LimitOperations):
 
     @override
     def lock_and_wake(self, key: str, rule: Rule, seconds: float) -> None:
-        """Do nothing: an UPDATE cannot return the calls that it has woken."""
+        """Return None, so that the caller uses `lock` and `wake`: an UPDATE cannot return the woken calls."""
 
     def _waiters_to_wake(self, key: str, rule: Rule) -> list[CallId]:
         """Return the waiters that can run and are still asleep, and lock their messages."""

@@ -1,7 +1,8 @@
 """The operations of limits on PostgreSQL. `interface.py` says what each one does.
 
 Each key has an advisory lock. To admit a call is one statement for the lock of each key, and one that adds its slots.
-To wake calls is one statement, which also locks the key.
+To wake calls is the one statement of `lock_and_wake`. A transaction that already has the lock uses `wake` instead,
+which ends with `make_due` of the queues.
 
 In `parked.key`, `+` precedes the key for a call that resumes. A woken call stays a waiter for `RESERVED_FOR` seconds.
 """

@@ -176,4 +176,4 @@ class SQLiteLimits(LimitOperations):
 
     @override
     def lock_and_wake(self, key: str, rule: Rule, seconds: float) -> None:
-        """Do nothing: one statement cannot change both `parked` and the messages."""
+        """Return None, so that the caller uses `wake`: one statement cannot change both `parked` and the messages."""
