@@ -17,6 +17,8 @@ from qstore.cli import run
 from tests.support.filled_stores import run_on_file
 from tests.support.systems import IS_WINDOWS
 
+pytestmark = pytest.mark.slow
+
 
 class Done(NamedTuple):
     code: object
@@ -60,7 +62,6 @@ def qstore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Command:
     return command
 
 
-@pytest.mark.slow
 def test_export_and_import_use_pipes_for_a_dash(qstore: Command, tmp_path: Path) -> None:
     qstore("send data mail --create")
     done = qstore("export data - --json")
@@ -73,7 +74,6 @@ def test_export_and_import_use_pipes_for_a_dash(qstore: Command, tmp_path: Path)
     assert (cut.code, "incomplete" in cut.err) == (2, True)
 
 
-@pytest.mark.slow
 def test_byte_order_mark_is_dropped_from_text_but_not_from_bytes(qstore: Command, tmp_path: Path) -> None:
     for encoding in ("utf-8-sig", "utf-16"):
         qstore("send data - --create", "é\r\n".encode(encoding))
@@ -109,7 +109,6 @@ def test_reading_stops_at_the_limit(line: str, mib: int, qstore: Command) -> Non
     assert "expected at most" in done.err
 
 
-@pytest.mark.slow
 def test_stored_text_is_shown_as_text(qstore: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "200")  # a narrow table wraps the key
     text, shown = "a:key:b[/]\\[b]\n\t\x1b[31m\x9b", r"a:key:b[/]\[b]\n\t\x1b[31m\x9b"

@@ -16,6 +16,8 @@ from tests.contract.locks import lock_is_free
 from tests.support.backends import STORES, ManualClock
 from tests.support.hosts import OPENED, PLAIN, Host
 
+pytestmark = pytest.mark.slow
+
 each_write = pytest.mark.parametrize("write", WRITES)
 
 

@@ -21,6 +21,8 @@ from tests.contract.locks import lock_is_free, write_locked
 from tests.support.backends import STORES, Backend, ManualClock, backend_of, every_backend
 from tests.support.events import drained, event
 
+pytestmark = pytest.mark.slow
+
 R = TypeVar("R")
 
 each_write = pytest.mark.parametrize("write", WRITES)
@@ -142,7 +144,6 @@ def test_a_locked_store_raises_store_busy_and_the_call_can_be_repeated(
     assert contents(impatient_backend, store) != before
 
 
-@pytest.mark.slow
 def test_a_repository_can_be_used_after_many_busy_calls(impatient_backend: Backend) -> None:
     """There are more calls than the pool has connections."""
     transport = impatient_backend.transport()

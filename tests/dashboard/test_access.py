@@ -17,7 +17,7 @@ from starlette.responses import RedirectResponse
 from qstore import InvalidType, LocalQueueRepository, dashboard
 from tests.support.dashboard_calls import FORM, SAME_ORIGIN, act, add, call, contents, text_of
 
-pytestmark = pytest.mark.usefixtures("without_doctor")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
 both = pytest.mark.parametrize("kind", ["asgi", "wsgi"])
 

@@ -86,6 +86,7 @@ def test_committed_rows_in_the_wal_of_a_crashed_process_are_kept(tmp_path: Path,
 
 @pytest.mark.parametrize("way", UPGRADING)
 @pytest.mark.parametrize("store", STORES)
+@pytest.mark.slow
 def test_file_that_another_process_has_open_is_upgraded(tmp_path: Path, store: str, way: str) -> None:
     """The other process has written to the WAL, and uses its connection again after the upgrade."""
     path = make(tmp_path / f"{store}.sqlite", store, journal_mode="wal")

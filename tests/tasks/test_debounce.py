@@ -12,6 +12,8 @@ from qstore.tasks.sending.deduplication import KEY_LIFETIME
 from tests.support.application import Application, no_statements
 from tests.tasks.running import in_session
 
+pytestmark = pytest.mark.slow
+
 DEBOUNCE: dict[str, Any] = {"unique": "key", "replace": True, "delay": 10, "max_delay": 100}
 PLAIN = {"max_delay": None}
 
@@ -46,7 +48,6 @@ def test_each_send_moves_the_call_which_keeps_its_ref(each_app: Application) -> 
     assert app.stored_keys() == []
 
 
-@pytest.mark.slow
 def test_a_call_moves_to_at_most_max_delay_after_its_first_send(each_app: Application) -> None:
     app, record = each_app, each_app.recorder()
     for number in range(3):
@@ -76,7 +77,6 @@ def test_a_due_call_stays_due(each_app: Application, age: int) -> None:
     assert app.calls == ["new"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("late", "state"), [(4, "succeeded"), (6, "expired")])
 def test_the_deadline_moves_with_the_call(each_app: Application, late: int, state: str) -> None:
     app, record = each_app, each_app.recorder(expires=5)
@@ -125,7 +125,6 @@ def test_a_call_in_an_ordered_queue_gives_way_to_a_delayed_one(each_database: Ap
 
 
 @pytest.mark.exhaustive_if(each_app="async postgresql", is_waiting=False)
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_waiting", "first", "second", "due_in"),
     [

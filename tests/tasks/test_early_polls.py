@@ -12,6 +12,8 @@ from qstore.tasks.running import early_polls
 from qstore.tasks.running.waking import Waker
 from tests.support.conditions import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def only_early_polls(app, monkeypatch, **options):

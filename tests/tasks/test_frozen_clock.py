@@ -8,6 +8,8 @@ import pytest
 import qstore
 from tests.support.application import BOTH_KINDS, Application
 
+pytestmark = pytest.mark.slow
+
 NO_CLOCK: Any = None
 
 

@@ -12,6 +12,8 @@ from qstore import AsyncLocalKvRepository, LocalKvRepository
 from qstore.worker.sessions import lock_advice
 from tests.support.application import Note
 
+pytestmark = pytest.mark.slow
+
 CHANGES = {
     "pending": lambda session, note: session.add(Note(text=note)),
     "committed": lambda session, note: (session.add(Note(text=note)), session.commit()),
@@ -95,7 +97,6 @@ def test_correct_uses_of_a_lock_get_no_warning(app, locks, warnings):
     assert warnings() == []
 
 
-@pytest.mark.slow
 @on_sqlite
 def test_the_mutex_of_dogpile_gets_no_warning(app, locks, warnings):
     dogpile = pytest.importorskip("dogpile.cache", reason="the extra test-all contains it")

@@ -23,6 +23,8 @@ from tests.support.processes import children
 from tests.tasks.kinds import mysql_in_ci
 from tests.tasks.scheduling import at, new_waker, scheduled, send_ticks, set_clock
 
+pytestmark = pytest.mark.slow
+
 LONG_AGO = at("00:00", "2020-01-01")
 
 
@@ -155,7 +157,6 @@ def work(ready, url):
     app.tasks.worker(sessionmaker(app.engine)).run()
 
 
-@pytest.mark.slow
 def test_three_workers_send_each_tick_once_despite_a_kill_and_changes(empty_engine):
     app, total, numbers = application(empty_engine), 600, count()
     app.metadata.create_all(empty_engine)

@@ -18,6 +18,8 @@ from tests.support.conditions import wait_until
 from tests.support.workflows import pass_sleeps, state_of, workflow
 from tests.tasks.running import in_test
 
+pytestmark = pytest.mark.slow
+
 tenant = ContextVar("tenant", default=None)
 
 
@@ -182,7 +184,6 @@ def test_middleware_reaches_a_running_worker_and_suppresses_nothing(app):
 
 
 @pytest.mark.exhaustive_if(each_app="async postgresql")
-@pytest.mark.slow
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 @pytest.mark.parametrize("cause", ["exception", "commit"])
 def test_on_failure_follows_each_stored_failure_with_the_variables_of_the_run(each_app, queue, cause):
@@ -243,7 +244,6 @@ def test_on_failure_follows_dead_letters_whose_task_has_not_run(each_app):
 
 
 @pytest.mark.exhaustive_if(each_app="async postgresql")
-@pytest.mark.slow
 def test_parking_postponing_cancelling_and_expiry_are_no_failures(each_app):
     app = each_app
     tenants = with_tenants(app)

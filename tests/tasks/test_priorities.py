@@ -22,6 +22,8 @@ from qstore.worker.store.queue import Queue
 from tests.support.application import BOTH_KINDS, QUEUES, Application, message
 from tests.support.conditions import wait_until
 
+pytestmark = pytest.mark.slow
+
 PRIORITIES = {"orders": 1, "reports": -1}
 """The ordered queue is the highest, and `default` is in the middle."""
 
@@ -158,7 +160,6 @@ def break_claims(monkeypatch: pytest.MonkeyPatch, name: str, error: Exception) -
 # Threads
 
 
-@pytest.mark.slow
 def test_all_queues_share_the_threads(app: Application, gate: Gate) -> None:
     for queue in QUEUES:
         gate.send(queue, 2)
@@ -170,7 +171,6 @@ def test_all_queues_share_the_threads(app: Application, gate: Gate) -> None:
         wait_until(lambda: states(app) == {"succeeded": 6})
 
 
-@pytest.mark.slow
 def test_a_queue_without_a_number_can_use_all_threads(app: Application, gate: Gate) -> None:
     with running(app, gate, total_concurrency=3) as worker:
         wait_until_idle(worker)
@@ -190,7 +190,6 @@ def test_the_concurrency_of_a_queue_reserves_threads_for_the_others(app: Applica
         gate.wait_for(3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["sync", "async"])
 def test_24_queues_and_8_shared_threads_need_at_most_20_threads(
     empty_engine: Engine, clock: Any, is_async: bool
@@ -248,7 +247,6 @@ def test_a_free_thread_takes_a_higher_call_that_was_sent_just_now(
     assert app.calls == ["reports", urgent] * 3
 
 
-@pytest.mark.slow
 def test_calls_that_were_claimed_in_advance_go_back(
     app: Application, gate: Gate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -325,7 +323,6 @@ def test_a_missing_table_of_a_low_queue_ends_the_start(app: Application, send: A
     assert app.calls == []
 
 
-@pytest.mark.slow
 def test_a_call_that_is_handled_alone_holds_up_no_other_queue(app: Application, gate: Gate, send: Any) -> None:
     """The suspect waits for the running call of its queue, and must not take the second thread meanwhile."""
     gate.task.send(app.engine, "suspect")
@@ -351,7 +348,6 @@ def test_a_call_that_is_handled_alone_holds_up_no_other_queue(app: Application, 
     assert max(call.attempts for call in app.tasks.find(app.engine)) == 3
 
 
-@pytest.mark.slow
 def test_calls_that_wait_for_a_limit_hold_no_thread(app: Application, send: Any) -> None:
     limited = Gate(app, limit=qstore.Limit(at_once=1))
     limited.send("orders", 3)
@@ -412,7 +408,6 @@ def test_a_worker_is_not_healthy_while_the_claims_of_one_queue_keep_failing(
         wait_until(lambda: shared.progress_at > now)
 
 
-@pytest.mark.slow
 def test_a_stop_leaves_no_call_in_flight(app: Application, gate: Gate, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("qstore.worker.dispatching.claiming.BATCH_TIME", 3)
     for queue in QUEUES:
@@ -423,7 +418,6 @@ def test_a_stop_leaves_no_call_in_flight(app: Application, gate: Gate, monkeypat
     assert states(app) == {"succeeded": len(gate.started), "queued": 12 - len(gate.started)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["cancel", "timeout"])
 def test_the_thread_of_a_call_that_was_ended_serves_the_next_queue(
     app: Application, send: Any, reason: str, monkeypatch: pytest.MonkeyPatch, time_out

@@ -18,6 +18,8 @@ from tests.support.conditions import wait_until
 from tests.tasks.kinds import mysql_in_ci
 from tests.tasks.scheduling import CLOCK_CHANGES, LONG_CRON, Bound, at, scheduled, send_ticks, set_clock
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def app(each_app):
@@ -25,7 +27,6 @@ def app(each_app):
     return each_app
 
 
-@pytest.mark.slow
 def test_a_worker_sends_the_tick_of_a_new_schedule_and_no_drain_does(app):
     record = Bound(app, app.recorder())
     status = record.schedule("a", cron="0 9 * * *", timezone="Europe/Berlin", arguments={"value": None})
@@ -167,7 +168,6 @@ def test_schedules_are_found_and_removed_by_task_and_prefix(app, monkeypatch):
 
 @mysql_in_ci("each_app")
 @pytest.mark.timing
-@pytest.mark.slow
 def test_the_mapped_class_has_the_fields_of_the_status_and_joins(app):
     record, schedule, call = app.recorder(name="a:%3A"), app.tasks.Schedule, app.tasks.Call
     app.tasks.localkv(app.engine).put("binary", b"\xff")
@@ -280,7 +280,6 @@ def test_the_schedules_of_an_unknown_task_stay_due_and_former_names_count(app):
     assert app.stored_keys() == ["qstore:scheduled:renamed:a"]
 
 
-@pytest.mark.slow
 def test_arguments_that_no_longer_fit_are_sent(app):
     app.recorder(queue="orders", group="value").schedule(app.engine, "a", every=60, arguments={"value": 7})
     (second := app.next_release()).task(name="record", queue="orders", group="user")(lambda user: user)

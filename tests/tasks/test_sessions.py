@@ -10,8 +10,9 @@ from sqlalchemy.orm import Session, scoped_session
 import qstore
 from tests.support.application import BOTH_KINDS, Note
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 @pytest.mark.parametrize("atomic", [True, False])
 def test_a_task_that_uses_current_session_is_like_one_with_the_parameter(each_app, queue, atomic):
@@ -33,7 +34,6 @@ def test_a_task_that_uses_current_session_is_like_one_with_the_parameter(each_ap
     assert each_app.notes() == (["works"] if atomic else ["fails", "works"])
 
 
-@pytest.mark.slow
 def test_a_sync_task_of_an_async_worker_has_no_session(app):
     app.is_async = True
     app.task(max_attempts=1)(qstore.current_session).send(app.engine)

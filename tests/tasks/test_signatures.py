@@ -19,7 +19,11 @@ from qstore import InvalidInput, Worker
 from tests.support.application import BOTH_KINDS, Application, no_statements
 from tests.tasks.defining import task_of
 
-pytestmark = [pytest.mark.exhaustive_if(app="postgresql"), pytest.mark.exhaustive_if(each_app="async postgresql")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.exhaustive_if(app="postgresql"),
+    pytest.mark.exhaustive_if(each_app="async postgresql"),
+]
 
 
 if TYPE_CHECKING:
@@ -51,7 +55,6 @@ def with_crm(function: Callable[..., None]) -> Callable[..., None]:
     return call
 
 
-@pytest.mark.slow
 def test_a_session_behind_another_type(each_app: Application) -> None:
     app = each_app
     kind: Any = AsyncSession if app.is_async else Session
@@ -89,7 +92,6 @@ def test_an_optional_session_with_a_default_is_not_passed(app: Application) -> N
     assert app.calls == [None, None]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 def test_common_types_arrive_without_an_annotation(each_app: Application, queue: str) -> None:
     app = each_app

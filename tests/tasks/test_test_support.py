@@ -15,6 +15,8 @@ import qstore
 from tests.support.application import BOTH_KINDS, Application, Note, Own, notes_in
 from tests.support.backends import ManualClock
 
+pytestmark = pytest.mark.slow
+
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 
 
@@ -42,7 +44,6 @@ def test_sent_lists_the_waiting_messages_by_queue_and_id(each_database: Applicat
     assert [message.attempts for message in app.waiting()] == [0, 0]
 
 
-@pytest.mark.slow
 def test_many_messages_are_no_chain(app: Application) -> None:
     with app.sessions() as session:
         app.recorder().options().send_many(session, [{"value": number} for number in range(120)])
@@ -199,7 +200,6 @@ def test_drain_raises_the_first_exception_and_undoes_that_call(each_database: Ap
         assert app.tasks.drain(session) == 2
 
 
-@pytest.mark.slow
 def test_a_chain_may_have_100_sends(app: Application) -> None:
     @app.task()
     def again(session: Session, left: int) -> None:

@@ -14,6 +14,8 @@ from qstore.worker.runtime import Greenlets, Threads
 from qstore.worker.store.queue import Queue
 from tests.support.shop import Effect, Shop, id_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("result", [ValueError("no delay"), SystemExit(1), -1, "soon", None])
 def test_default_delay_is_used_if_retry_delay_fails(
@@ -116,7 +118,6 @@ def test_async_handler_that_returns_a_coroutine_has_failed(place: str) -> None:
     asyncio.run(drain())
 
 
-@pytest.mark.slow
 def test_worker_logs_that_it_cannot_claim_and_pauses(
     file_shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

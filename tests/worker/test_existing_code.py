@@ -29,7 +29,11 @@ from qstore import (
 from qstore.worker.logs import logger
 from tests.support.shop import Shop, id_of
 
-pytestmark = [pytest.mark.exhaustive_if(shop="postgresql"), pytest.mark.exhaustive_if(place="emptied postgresql")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.exhaustive_if(shop="postgresql"),
+    pytest.mark.exhaustive_if(place="emptied postgresql"),
+]
 
 
 CUSTOMER: ContextVar[int | None] = ContextVar("customer", default=None)

@@ -15,6 +15,8 @@ from qstore import AsyncLocalQueueRepository, AsyncWorker, InvalidType, LocalQue
 from tests.support.databases import for_worker
 from tests.support.shop import async_engine, cases_of_file_shop
 
+pytestmark = pytest.mark.slow
+
 CLIENT = ContextVar("client", default="no client")
 
 

@@ -15,6 +15,8 @@ from qstore import InvalidInput, Retry, StoreBusy, WorkerEvent
 from tests.support.conditions import PATIENCE
 from tests.support.shop import Shop, also_on_server, id_of, shop_on
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=also_on_server("open_engine"))
 def one_shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:

@@ -17,6 +17,8 @@ from tests.support.shop import STORES, Base, Effect, id_of, shop_on
 from tests.support.write_lock import is_free
 from tests.worker.running import add, drain, refusal
 
+pytestmark = pytest.mark.slow
+
 
 def test_commits_stay_and_the_rest_commits_with_the_ack(shop):
     seen = []
@@ -203,7 +205,6 @@ def test_without_an_uncommitted_write_only_the_ack_is_repeated(shop, monkeypatch
 @pytest.mark.exhaustive_if(store="transport", awaited="threads")
 @pytest.mark.exhaustive_if(store="localqueue", awaited="tasks")
 @pytest.mark.exhaustive_if(server="mysql")
-@pytest.mark.slow
 def test_many_acks_in_the_last_commit_are_recorded_and_tidy_up(server_shop):
     server_shop.add_activity()
     ids = server_shop.send(*map(str, range(120)))

@@ -19,6 +19,8 @@ from tests.support.marks import MYSQL, POSTGRESQL, exhaustive
 from tests.support.shop import STORES, Effect, id_of
 from tests.worker.running import add, drain
 
+pytestmark = pytest.mark.slow
+
 both_kinds = pytest.mark.parametrize("atomic", [True, False])
 
 
@@ -30,7 +32,6 @@ def execute(shop, statements):
 
 @pytest.mark.exhaustive_if(store="localqueue", awaited="threads")
 @pytest.mark.exhaustive_if(store="transport", awaited="tasks")
-@pytest.mark.slow
 @pytest.mark.postgresql
 @both_kinds
 @pytest.mark.parametrize("history", [None, 60])

@@ -37,6 +37,8 @@ from tests.support.reference_files import NEWEST
 from tests.support.situations import plain
 from tests.support.write_lock import is_free
 
+pytestmark = pytest.mark.slow
+
 KINDS = ("engine", "connection", "session", "scoped session", "opened", "sync engine", "opened sync engine")
 JOINED = ("connection", "session", "scoped session")
 ALL = ("localkv.v1", NEWEST["localqueue"], NEWEST["transport"])
@@ -102,7 +104,6 @@ async def ticking() -> AsyncIterator[Callable[[], int]]:
         await asyncio.gather(task, return_exceptions=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_migration_function_can_be_awaited(kind: str, tmp_path: Path) -> None:
     async def main() -> None:
@@ -159,7 +160,6 @@ def test_a_rollback_of_the_application_undoes_the_upgrade(kind: str, tmp_path: P
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_event_loop_continues_while_an_upgrade_waits_for_the_lock(kind: str, tmp_path: Path) -> None:
     async def main() -> None:
@@ -215,7 +215,6 @@ def test_a_sync_upgrade_works_in_a_running_event_loop(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["engine", "opened", "sync engine", "opened sync engine"])
 def test_concurrent_upgrades_create_the_schema_once(kind: str, tmp_path: Path) -> None:
     async def main() -> None:
@@ -227,7 +226,6 @@ def test_concurrent_upgrades_create_the_schema_once(kind: str, tmp_path: Path) -
     asyncio.run(main())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("delay", [0.0, 0.002, 0.01, 0.03])
 def test_a_cancelled_upgrade_is_complete_or_undone(kind: str, delay: float, tmp_path: Path) -> None:

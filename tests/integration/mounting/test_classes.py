@@ -24,6 +24,8 @@ from qstore import Event, MountedStores, models, mount
 from tests.support.backends import ManualClock
 from tests.support.situations import disposed, host_engine
 
+pytestmark = pytest.mark.slow
+
 NAMES = (
     *("TransportMessage", "TransportGroup", "TransportDeadLetter", "KvMeta", "KvEntry", "QueueMeta", "QueueMessage"),
     "QueueDeadLetter",
@@ -84,7 +86,6 @@ def test_application_classes_can_have_the_same_names(host: Host, stores: Mounted
     assert session.scalars(select(stores.QueueMessage)).one().payload_data == "the store's"
 
 
-@pytest.mark.slow
 def test_application_classes_can_be_defined_after_the_mount() -> None:
     class Base(DeclarativeBase):
         pass

@@ -18,6 +18,8 @@ from tests.integration.host_modes import BINDS, MODES, OPERATIONS, STORES, Base,
 from tests.support import write_lock
 from tests.support.situations import host_engine, reader_open
 
+pytestmark = pytest.mark.slow
+
 HOSTS_OWN = [name for name in MODES if name != "open_engine"]  # open_engine always uses a write-ahead log
 each_mode = pytest.mark.parametrize("mode", HOSTS_OWN)
 needs_autocommit = pytest.mark.skipif(
@@ -31,7 +33,6 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Template:
     return make_template(tmp_path_factory.mktemp("template"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "operation"),
     [*((mode, "publish") for mode in HOSTS_OWN), *(("recipe", other) for other in OPERATIONS if other != "publish")],

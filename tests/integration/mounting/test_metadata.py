@@ -10,6 +10,8 @@ from qstore import Event, InvalidInput, migrate, mount
 from qstore.formats import FORMATS
 from tests.support.reference_files import NEWEST
 
+pytestmark = pytest.mark.slow
+
 
 class Base(DeclarativeBase):
     """Declarative base of the application."""

@@ -24,6 +24,8 @@ from tests.integration.host_modes import (
 )
 from tests.support.situations import write_lock_held
 
+pytestmark = pytest.mark.slow
+
 each_bind = pytest.mark.parametrize("bind", BINDS)
 each_transactional_mode = pytest.mark.parametrize("mode", TRANSACTIONAL)
 each_snapshot_mode = pytest.mark.parametrize("mode", [name for name, mode in MODES.items() if mode.snapshots])
@@ -56,7 +58,6 @@ def _handle(host: HostDatabase, transaction: AbstractContextManager[object], set
             host.transport().ack(settled)
 
 
-@pytest.mark.slow
 @each_transactional_mode
 @each_bind
 def test_a_stale_ack_raises_an_error_that_rolls_back_the_applications_rows(
@@ -104,7 +105,6 @@ def test_a_stale_receipt_raises_an_error_that_rolls_back_the_applications_rows(
         assert host.orders() == ["effect"]
 
 
-@pytest.mark.slow
 @each_snapshot_mode
 @each_bind
 @each_operation

@@ -12,6 +12,8 @@ from qstore import AsyncLocalKvRepository, Event, mount
 from tests.support.databases import empty_database
 from tests.support.marks import on_postgresql
 
+pytestmark = pytest.mark.slow
+
 metadata = MetaData()
 stores = mount(metadata)
 

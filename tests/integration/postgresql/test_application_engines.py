@@ -24,7 +24,7 @@ from qstore import (
 from tests.support import postgres
 from tests.support.backends import LOCK_GROUP, MOUNTED, ManualClock
 
-pytestmark = pytest.mark.postgresql
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 
 
 def transport(bind: Any, **arguments: Any) -> TransportRepository[str]:

@@ -13,7 +13,7 @@ from qstore.backends.postgresql.listener import Listener
 from tests.support.backends import MOUNTED, ManualClock
 from tests.support.conditions import wait_until
 
-pytestmark = pytest.mark.postgresql
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 
 
 @pytest.fixture
@@ -84,7 +84,6 @@ def test_messages_are_delivered_after_all_groups_were_deleted_with_sql(
     assert drained(transport) + drained(transport) == ["1", "2", "3"]
 
 
-@pytest.mark.slow
 def test_a_group_without_messages_is_forgotten_when_its_turn_makes_no_difference(
     engine: Engine, transport: TransportRepository[str]
 ) -> None:

@@ -30,7 +30,7 @@ from qstore.backends.database import errors as results
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 
-pytestmark = pytest.mark.postgresql
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 
 
 DRIVERS = pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
@@ -99,7 +99,6 @@ def test_the_sqlstate_decides_which_error_is_raised(
     assert kind is DBAPIError or (error is not None and isinstance(error.__cause__, DBAPIError))
 
 
-@pytest.mark.slow
 def test_a_call_with_too_many_groups_for_the_servers_memory_writes_nothing(url: URL) -> None:
     if not postgres._running:
         pytest.skip("on a server that other tests are using, their calls would fail, too")

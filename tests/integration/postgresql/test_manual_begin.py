@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from qstore import AsyncLocalQueueRepository, LocalQueueRepository, TransportRepository
 from tests.support.backends import MOUNTED, ManualClock
 
-pytestmark = pytest.mark.postgresql
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 
 
 @pytest.fixture(params=["psycopg", "psycopg2", "psycopg_async", "asyncpg"])

@@ -16,7 +16,7 @@ from qstore import FormatError, LocalKvRepository, LocalQueueRepository, Transpo
 from tests.support import postgres
 from tests.support.backends import TWINS
 
-pytestmark = pytest.mark.postgresql
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 
 
 USES: dict[Any, tuple[str, tuple[Any, ...]]] = {

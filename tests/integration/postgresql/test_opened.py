@@ -24,7 +24,7 @@ from tests.support import postgres
 from tests.support.backends import LOCK_GROUP
 from tests.support.systems import only_unix
 
-pytestmark = pytest.mark.postgresql
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 
 
 CLIENTS = """FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()
@@ -259,7 +259,6 @@ def test_idle_connection_is_replaced_after_the_engine_was_disposed(
     assert not before & sessions(url)
 
 
-@pytest.mark.slow
 def test_threads_wait_for_a_connection_if_the_pool_has_no_more(url: URL, messages: TransportRepository[str]) -> None:
     """The pool opens at most 15 connections."""
     with ThreadPoolExecutor(40) as threads:
@@ -276,7 +275,6 @@ def test_result_of_an_idle_connection_is_freed(url: URL) -> None:
         assert idle.statements._converter.pgresult.ntuples == 0
 
 
-@pytest.mark.slow
 def test_server_keeps_at_most_100_prepared_statements_for_a_connection(messages: TransportRepository[str]) -> None:
     use_many_statements(messages)
     use_many_statements(messages)
@@ -285,7 +283,6 @@ def test_server_keeps_at_most_100_prepared_statements_for_a_connection(messages:
     assert len([name for (name,) in prepared if name.startswith("qstore")]) == 100
 
 
-@pytest.mark.slow
 def test_opening_a_store_imports_all_modules_that_its_calls_need(url: URL) -> None:
     """If a signal handler or a forked child also used the store during an import, this would fail."""
     script = f"""

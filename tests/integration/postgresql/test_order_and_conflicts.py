@@ -24,7 +24,7 @@ from qstore import (
 from tests.support import postgres
 from tests.support.backends import MOUNTED, ON_A_SERVER, Backend, ManualClock, backend_of, parameters
 
-pytestmark = pytest.mark.postgresql
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 
 
 ALL = pytest.mark.parametrize("kind", parameters(ON_A_SERVER))
@@ -61,7 +61,6 @@ def claimed(repository: TransportRepository[str], visibility: float = 60) -> Lea
     return lease
 
 
-@pytest.mark.slow
 @ALL
 def test_messages_with_the_same_time_are_delivered_in_the_order_of_publishing(
     backend: Backend, clock: ManualClock

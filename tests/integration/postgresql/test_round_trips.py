@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository
 
-pytestmark = pytest.mark.postgresql
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 
 
 CALLS: dict[str, Any] = {

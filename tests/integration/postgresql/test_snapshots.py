@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from qstore import Lease, LocalQueueRepository, StaleLease, StaleReceipt, StoreBusy, TransportRepository
 from tests.support.backends import MOUNTED
 
-pytestmark = pytest.mark.postgresql
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 
 
 SETTLING = pytest.mark.parametrize("settling", ["ack", "nack", "park", "extend"])
@@ -116,7 +116,6 @@ def test_a_lease_that_was_stale_before_the_snapshot_raises_stale_lease(
         settle(settling, session, lease)
 
 
-@pytest.mark.slow
 @SETTLING
 @pytest.mark.parametrize("since", ["claimed", "published and claimed", "claimed again", "acked", "freed"])
 def test_a_change_since_the_snapshot_raises_store_busy_and_the_application_can_retry(

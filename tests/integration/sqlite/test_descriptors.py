@@ -33,7 +33,10 @@ from tests.support.twins import store_connection
 LOCKS = Path("/proc/locks")
 DESCRIPTORS = Path("/proc/self/fd")
 
-pytestmark = pytest.mark.skipif(not LOCKS.exists(), reason="the kernel tells of locks and descriptors in /proc")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not LOCKS.exists(), reason="the kernel tells of locks and descriptors in /proc"),
+]
 
 
 def _locks(path: Path) -> set[tuple[str, ...]]:
@@ -82,7 +85,6 @@ def test_the_trap_is_real_reading_the_header_of_a_file_drops_its_locks(tmp_path:
         writer.execute("ROLLBACK")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("use", USES)
 def test_a_write_transaction_of_the_same_process_keeps_its_locks(use: str, tmp_path: Path) -> None:
     path = new_store(tmp_path, "localkv")
@@ -131,7 +133,6 @@ print(touched)
 """
 
 
-@pytest.mark.slow
 def test_operations_open_and_change_the_file_only_through_sqlite(tmp_path: Path) -> None:
     """The test itself opens the file once at the end, to prove that it would have noticed this."""
     touched = output_of(AUDITED, tmp_path)

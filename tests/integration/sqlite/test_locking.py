@@ -37,6 +37,8 @@ from tests.support.situations import (
     write_lock_held,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def _settled_transport(transport: TransportRepository) -> None:
     transport.publish("g", Event(kind="k"))

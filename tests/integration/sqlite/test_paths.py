@@ -16,6 +16,8 @@ from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository,
 from tests.support.situations import ROOT, disposed, plain
 from tests.support.systems import IS_WINDOWS, only_unix
 
+pytestmark = pytest.mark.slow
+
 NAMES = [
     "a b",
     "a?b",

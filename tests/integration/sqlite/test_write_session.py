@@ -17,6 +17,8 @@ from tests.integration.host_modes import MODES, STORES, HostDatabase, Order, Tem
 from tests.support import write_lock
 from tests.support.situations import write_lock_held
 
+pytestmark = pytest.mark.slow
+
 each_mode = pytest.mark.parametrize("mode", MODES)
 each_way = pytest.mark.parametrize("way", ["Engine", "sessionmaker"])
 
@@ -49,7 +51,6 @@ def _orders(session: Session) -> list[str]:
     return list(session.scalars(select(Order.name)))
 
 
-@pytest.mark.slow
 @each_mode
 @each_way
 def test_a_write_session_blocks_other_writers_and_commits_at_its_end(host: HostDatabase, mode: str, way: str) -> None:
@@ -111,7 +112,6 @@ def test_counting_in_many_threads_loses_no_update(host: HostDatabase, mode: str)
     assert [int(kind) for (kind,) in published] == list(range(20))
 
 
-@pytest.mark.slow
 @each_mode
 @each_way
 @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt, StaleLease])
@@ -132,7 +132,6 @@ def test_an_error_rolls_back_and_is_raised(host: HostDatabase, mode: str, way: s
     assert write_lock.is_free(host.path)
 
 
-@pytest.mark.slow
 @each_mode
 @each_way
 def test_an_error_in_the_last_flush_rolls_back(host: HostDatabase, mode: str, way: str) -> None:

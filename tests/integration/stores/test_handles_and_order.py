@@ -15,6 +15,8 @@ from tests.integration.stores.seed_claim import SEED_CLAIM
 from tests.support.backends import Backend, ManualClock
 from tests.support.situations import new_store, plain
 
+pytestmark = pytest.mark.slow
+
 
 def _event(kind: str = "k") -> Event:
     return Event(kind=kind)

@@ -25,6 +25,8 @@ from qstore import (
 )
 from tests.support.situations import disposed
 
+pytestmark = pytest.mark.slow
+
 LONGEST = "a" * 20
 
 

@@ -12,7 +12,7 @@ from qstore import InvalidInput, LocalKvRepository
 from tests.support.backends import Backend, ManualClock
 from tests.support.situations import new_store, plain
 
-pytestmark = pytest.mark.exhaustive_if(backend=["async session", "asyncpg session"])
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(backend=["async session", "asyncpg session"])]
 
 
 KEYS = ["USER_1", "user%1", "userX1", "user_1", "user_2"]

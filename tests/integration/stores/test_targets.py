@@ -36,6 +36,8 @@ from qstore.backends.urls import of_file
 from tests.support import postgres
 from tests.support.pgbouncer import pgbouncer
 
+pytestmark = pytest.mark.slow
+
 SERVER = "postgresql://app:s3cret@/shop?host=/nonexistent"
 
 
@@ -132,7 +134,6 @@ def test_no_command_prints_a_password_that_is_in_the_wrong_position(
     assert os.listdir() == ["data"]
 
 
-@pytest.mark.slow
 def test_tilde_is_the_home_directory(home: Path) -> None:
     send("~/data")
     send("sqlite:///~/data/localqueue.sqlite")
@@ -181,7 +182,6 @@ def test_asyncpg_does_not_drop_a_demand_for_security() -> None:
         open_async_engine(make_url(f"{SERVER}&channel_binding=require").set(drivername="postgresql+asyncpg"))
 
 
-@pytest.mark.slow
 @pytest.mark.postgresql
 def test_pgoptions_choose_the_schema_but_hide_no_store(monkeypatch: pytest.MonkeyPatch) -> None:
     url = postgres.empty_database()
@@ -212,7 +212,6 @@ def test_pgoptions_choose_the_schema_but_hide_no_store(monkeypatch: pytest.Monke
     postgres.drop(url)
 
 
-@pytest.mark.slow
 def test_a_session_with_binds_leads_to_the_engine_of_the_stores(tmp_path: Path) -> None:
     class Base(DeclarativeBase):
         pass
@@ -232,7 +231,6 @@ def test_a_session_with_binds_leads_to_the_engine_of_the_stores(tmp_path: Path) 
 
 
 @pytest.mark.postgresql
-@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
 def test_an_own_engine_does_not_listen_through_pgbouncer(url: URL, driver: str) -> None:
     async def wait(through: URL) -> None:

@@ -15,6 +15,8 @@ from pydantic import BaseModel
 from qstore import Event, InvalidInput, LocalKvRepository, LocalQueueRepository, PayloadTooLarge, TransportRepository
 from tests.support.backends import Backend
 
+pytestmark = pytest.mark.slow
+
 EMOJI = "\U0001f600"
 NAN, INFINITY = float("nan"), float("inf")
 

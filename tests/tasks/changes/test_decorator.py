@@ -8,7 +8,7 @@ import qstore
 from tests.support.application import Note, no_statements
 from tests.tasks.changes.shop import Base, Order, OrderLine, line, order
 
-pytestmark = no_statements
+pytestmark = [pytest.mark.slow, no_statements]
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,8 @@ from qstore.tasks.changes import unseen
 from tests.support.application import Note, new_base
 from tests.tasks.changes.shop import Base, Order, OrderLine, in_shop, line, order
 
+pytestmark = pytest.mark.slow
+
 
 def upsert(session, _key):
     if session.get_bind().name == "mysql":
