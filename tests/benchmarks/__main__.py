@@ -36,6 +36,7 @@ SECTIONS = {
     "cycle": "publish, claim and ack",
     "kv": "get and put",
     "keys": "the localkv against diskcache, Django's database cache and Redis",
+    "topics": "topics against Redis Streams and plain NOTIFY",
     "async": "awaited calls",
     "queue": "receives in a large queue",
     "waiting": "calls that wait for messages",
