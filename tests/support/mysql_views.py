@@ -70,6 +70,8 @@ def rounded(value):
         return [rounded(each) for each in value]
     if hasattr(value, "microsecond"):
         return pytest.approx(value.timestamp(), abs=2e-6, rel=0)
+    if isinstance(value, float):  # such as the difference of two times
+        return pytest.approx(value, abs=2e-6, rel=0)
     return pytest.approx(value.total_seconds(), abs=2e-3) if hasattr(value, "total_seconds") else value
 
 
