@@ -16,7 +16,7 @@ from qstore.localkv.arguments import KEEP_EXPIRY, OWN_PREFIX
 from qstore.repository import AsyncRepository, awaited
 from qstore.repository.sequences import Operations, in_sequence
 from qstore.serialization import dump_typed
-from qstore.serialization.decoding import as_cause, read, why_undecodable
+from qstore.serialization.decoding import read, why_undecodable
 
 T = TypeVar("T")
 
@@ -157,7 +157,7 @@ class TypedKeys(Generic[T]):
             return read(raw, self._adapter)
         except ValidationError as error:
             message = f"key {short_repr(key)}: the stored value does not fit the type: {why_undecodable(raw, error)}"
-            raise UndecodableValue(message, key=key.removeprefix(self._prefix), raw=raw) from as_cause(error)
+            raise UndecodableValue(message, key=key.removeprefix(self._prefix), raw=raw) from error
 
 
 class AsyncTypedKeys(Generic[T]):

@@ -16,9 +16,6 @@ T = TypeVar("T")
 NAMED_PROBLEMS = 5
 """The number of pydantic's problems that the message of an error names."""
 
-MOST_PROBLEMS_OF_CAUSE = 500
-"""A ValidationError with more problems does not become the cause of an error, because a traceback prints them all."""
-
 
 def decode(id: int, raw: bytes, adapter: TypeAdapter[T]) -> T:
     """Decode a stored payload. UndecodablePayload if it does not match the adapter's type."""
@@ -29,7 +26,7 @@ def decode(id: int, raw: bytes, adapter: TypeAdapter[T]) -> T:
             f"message {id}: the stored payload cannot be decoded: {why_undecodable(raw, error)}",
             id=id,
             raw=_readable(raw),
-        ) from as_cause(error)
+        ) from error
 
 
 def read(raw: bytes | str, adapter: TypeAdapter[T]) -> T:
@@ -80,13 +77,6 @@ def problems(error: ValidationError) -> str:
     if error.error_count() > NAMED_PROBLEMS:
         descriptions.append(f"and {error.error_count() - NAMED_PROBLEMS:,} more")
     return "; ".join(descriptions)
-
-
-def as_cause(error: Exception) -> Exception | None:
-    """Return an error for `raise … from`, or None for a ValidationError that would flood a traceback."""
-    if isinstance(error, ValidationError) and error.error_count() > MOST_PROBLEMS_OF_CAUSE:
-        return None
-    return error
 
 
 def _first_problems(error: ValidationError) -> Iterator[dict[str, Any]]:

@@ -2,7 +2,6 @@
 
 import json
 import pickle
-import traceback
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import make_dataclass
 from decimal import Decimal
@@ -136,7 +135,7 @@ def test_an_error_names_only_the_first_problems_and_escapes_them(backend):
             refused()
         assert str(raised.value).isprintable()
         assert len(str(raised.value)) < 1000
-        assert len("".join(traceback.format_exception(raised.value))) < 20_000
+        assert raised.value.__cause__.error_count() == 1000
 
 
 def test_a_refused_value_is_checked_only_once(checking_backend):

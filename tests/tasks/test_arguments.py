@@ -1,7 +1,6 @@
 """Arguments are checked at `send`, stored as JSON, and built again for the call."""
 
 import math
-import traceback
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -216,4 +215,4 @@ def test_the_error_of_an_argument_names_only_the_first_problems(app: Application
     task = task_of(app, list[int])
     with pytest.raises(InvalidInput, match="and 995 more") as raised:
         task.send(app.engine, ["wrong"] * 1000)
-    assert len("".join(traceback.format_exception(raised.value))) < 20_000
+    assert raised.value.__cause__.error_count() == 1000

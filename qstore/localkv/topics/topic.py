@@ -27,7 +27,7 @@ from qstore.localkv.topics.reading import Position
 from qstore.localkv.topics.subscription import Subscription
 from qstore.repository import awaited
 from qstore.serialization import dump_typed
-from qstore.serialization.decoding import as_cause, read, why_undecodable
+from qstore.serialization.decoding import read, why_undecodable
 
 T = TypeVar("T")
 
@@ -74,7 +74,7 @@ class TopicSettings(Generic[T]):
                 key=entry_key(self.name, id),
                 raw=raw,
                 id=id,
-            ) from as_cause(error)
+            ) from error
 
 
 class Topic(Generic[T]):

@@ -22,7 +22,7 @@ from sqlalchemy.orm import InstanceState
 from qstore.common.validation import HIGHEST_INTEGER
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.serialization.comparison import equal
-from qstore.serialization.decoding import as_cause, problems, read
+from qstore.serialization.decoding import problems, read
 from qstore.tasks.arguments.annotations import (
     TYPES_FIELD,
     Mark,
@@ -265,7 +265,7 @@ class Parameters:
         try:
             return read(text, self._adapter(name))
         except ValidationError as error:
-            raise InvalidInput(name, problems(error)) from as_cause(error)
+            raise InvalidInput(name, problems(error)) from error
 
     def stored_value(self, name: str, data: Mapping[str, Any]) -> Any:
         """Return the JSON value of an argument in a message, or that of its default."""
@@ -394,7 +394,7 @@ class Parameters:
             checked = adapter.validate_python(value)
         except ValidationError as error:
             message = f"expected the type that {self._name} declares: {problems(error)}"
-            raise InvalidType(name, message) from as_cause(error)
+            raise InvalidType(name, message) from error
         if equal(value, checked):
             return dump_with_types(name, checked, adapter, marks)
         if type(checked) is not type(value):
