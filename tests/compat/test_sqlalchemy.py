@@ -221,3 +221,7 @@ def test_without_connections_the_session_of_a_connection_is_not_guessed(rename, 
     rename("sqlalchemy.orm.session", "_connections")
     with Session(new_engine()) as session, refusal("SQLAlchemy", "_connections"):
         compat.uses_connection(session.begin(), session.connection())
+
+
+def test_without_the_listeners_of_an_instance_those_of_its_class_count_too():
+    assert compat.instance_listeners((print, repr)) == [print, repr]

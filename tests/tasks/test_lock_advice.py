@@ -4,7 +4,7 @@ import asyncio
 from contextlib import contextmanager
 
 import pytest
-from sqlalchemy import insert, select, text
+from sqlalchemy import event, insert, select, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
@@ -53,6 +53,24 @@ def test_the_warning_names_the_lock_and_the_remedies_once(app, locks, warnings, 
     assert app.notes() == ["a", "b"]
     [warning] = warnings()
     assert [word for word in ("deposit", "'account:1'", "atomic=False", "Limit") if word not in warning] == []
+
+
+@on_sqlite
+@pytest.mark.parametrize("name", ["after_flush", "do_orm_execute"])
+def test_a_listener_of_the_session_can_take_a_lock(app, locks, warnings, name):
+    def lock_briefly(*_):
+        with locks.lock("cache"):
+            pass
+
+    @app.task(max_attempts=1)
+    def deposit(session: Session) -> None:
+        event.listen(session, name, lock_briefly)
+        session.add(Note(text="a"))
+        session.execute(select(Note))
+
+    deposit.send(app.engine)
+    app.drain()
+    assert app.notes() == ["a"]
 
 
 @on_sqlite

@@ -9,6 +9,7 @@ from sqlalchemy import event
 from sqlalchemy.orm import ORMExecuteState, Session
 
 from qstore.backends.writes import can_change_rows
+from qstore.compat.sqlalchemy import instance_listeners, listeners_of
 from qstore.worker.logs import log
 
 ENDS_BEFORE_COMMIT = (
@@ -25,7 +26,19 @@ def watch_lock(task: str, get_session: Callable[[], Session | None], lock: str) 
     if task in _warned_tasks:
         return None
     session = get_session()
-    return None if session is None else _LockedBlock(task, session, lock).end
+    if session is None or _may_run_own_listener(session):
+        return None
+    return _LockedBlock(task, session, lock).end
+
+
+def _may_run_own_listener(session: Session) -> bool:
+    """Whether the application listens to this very session, for an event that `_LockedBlock` needs.
+
+    Such a listener can have taken the lock, and SQLAlchemy fails if the listeners change while it runs them.
+    """
+    events = listeners_of(session)
+    own = instance_listeners(events.after_flush) + instance_listeners(events.do_orm_execute)
+    return any(not str(getattr(listener, "__module__", "")).startswith("qstore.") for listener in own)
 
 
 class _LockedBlock:
