@@ -105,8 +105,13 @@ class AsyncLocalKvRepository(AsyncRepository):
         """As `LocalKvRepository.lock`, for `async with`. This method is not awaited."""
         return AsyncLock(self, name, ttl, wait)
 
-    _renew = awaited(LocalKvRepository._renew)
+    _renew_directly = awaited(LocalKvRepository._renew)
     _next_part = awaited(LocalKvRepository._next_part)
+
+    async def _renew(self, key: str, value: bytes, ttl: float) -> bool:
+        if type(self).put is not AsyncLocalKvRepository.put:  # as in the sync repository
+            return await self.put(key, value, ttl=ttl, if_value=value)
+        return await self._renew_directly(key, value, ttl)
 
     async def _walk(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
         part = await self._next_part(prefix, [])

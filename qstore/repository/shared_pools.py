@@ -38,7 +38,8 @@ class _SharedPool:
         self._siblings = siblings
         backend = backend_of(engine)
         self.pool = backend.new_dedicated_pool(engine)
-        self._engines = WeakKeyDictionary[Engine, Engine]()
+        self._engines = WeakKeyDictionary[Engine, tuple[object, Engine]]()
+        """For an engine, the options that it had, and its counterpart on this pool."""
         self.users = WeakSet[object]()
         size = MOST_CONNECTIONS
         if isinstance(self.pool, QueuePool):
@@ -51,11 +52,12 @@ class _SharedPool:
 
     def engine_like(self, engine: Engine) -> Engine:
         """Return an engine on this pool with the options of the application's engine, or of one of its copies."""
-        dedicated = self._engines.get(engine)
-        if dedicated is None:
+        options = engine.get_execution_options()
+        earlier_options, dedicated = self._engines.get(engine, (None, None))
+        if dedicated is None or earlier_options is not options:
             dedicated = backend_of(engine).on_dedicated_pool(engine, self.pool)
             dedicated.update_execution_options(qstore_opened=False)  # an opened store keeps idle connections for itself
-            self._engines[engine] = dedicated
+            self._engines[engine] = options, dedicated
         return dedicated
 
     def leave(self, user: object) -> bool:

@@ -111,6 +111,42 @@ def test_renewals_and_the_release_need_no_connection_of_the_application(kv_engin
     assert not kv.exists(KEY)
 
 
+def with_tenant(base):
+    """Return a subclass that adds a prefix to the keys."""
+
+    def prefixed(name):
+        return lambda self, key, *args, **options: getattr(base, name)(self, f"north:{key}", *args, **options)
+
+    return type("TenantKeys", (base,), {name: prefixed(name) for name in ("put", "exists", "delete")})
+
+
+def test_a_subclass_that_rewrites_keys_keeps_its_locks(tmp_path, monkeypatch):
+    monkeypatch.setattr(Hold, "until_renewal", lambda _: 0.01)
+
+    def wait_for_renewal():
+        first_expiry = kv.get_entry(f"north:{KEY}").expires_at
+        wait_until(lambda: kv.get_entry(f"north:{KEY}").expires_at > first_expiry)
+
+    async def hold():
+        async with with_tenant(AsyncLocalKvRepository).open(tmp_path) as twin, twin.lock("report"):
+            await asyncio.to_thread(wait_for_renewal)
+
+    with with_tenant(LocalKvRepository).open(tmp_path) as kv:
+        with kv.lock("report"):
+            wait_for_renewal()
+        asyncio.run(hold())
+
+
+def test_a_lock_follows_changed_options_of_the_engine(kv_engine, kv):
+    seen = []
+    event.listen(kv_engine, "before_execute", lambda connection, *_: seen.append(connection.get_execution_options()))
+    for tenant in ("north", "south"):
+        kv_engine.update_execution_options(tenant=tenant)
+        with LocalKvRepository(kv_engine).lock("report"):
+            seen.clear()
+        assert {options["tenant"] for options in seen} == {tenant}
+
+
 def test_only_a_lock_that_outlasts_the_delay_gets_a_thread(tmp_path, monkeypatch):
     renewed, may_fire = [], threading.Event()
     threads, run_timer = renewal_threads.RenewalThreads(), threading.Timer.run
