@@ -19,7 +19,7 @@ from qstore.localkv.lock_state import LOCK_PREFIX, let_expire, log
 
 _LOCK_TTL = 30
 
-_KEYSPACE_OPTIONS = ("url", "localkv", "pooled", "durability", "pool_size", "hash_keys")
+_KEYSPACE_OPTIONS = ("url", "localkv", "pooled", "durability", "hash_keys")
 
 
 def _unpickle(value: bytes) -> Any:
@@ -42,6 +42,9 @@ class QstoreBackend(BytesBackend):
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         # dogpile.cache requires that a back end ignores unknown arguments.
         options = {name: arguments[name] for name in _KEYSPACE_OPTIONS if name in arguments}
+        pool_size = str(arguments.get("pool_size"))  # the arguments can be text, or be meant for another back end
+        if pool_size.isdecimal() and int(pool_size) > 0:
+            options["pool_size"] = int(pool_size)
         self._keys = Keyspace(prefix=arguments.get("prefix", "dogpile:"), **options)
         self._ttl = arguments.get("ttl") or None  # in the other back ends, 0 also means no expiry
         check_ttl(self._ttl)

@@ -7,7 +7,7 @@ from contextlib import suppress
 from hashlib import sha256
 
 from qstore.backends.sqlite.file import Durability
-from qstore.backends.urls import Target, of_store
+from qstore.backends.urls import Target
 from qstore.common.validation import check_int, check_text
 from qstore.contrib.shared_stores import POOL_SIZE, LazyStore, store_at
 from qstore.errors import InvalidInput, InvalidType
@@ -51,7 +51,7 @@ class Keyspace:
         pool_size = check_int("pool_size", pool_size, at_least=1)
         self._store: LocalKvRepository | LazyStore
         if localkv is None:
-            self._store = store_at(of_store(url or "", "localkv", "sqlite", pooled=pooled), durability, pool_size)
+            self._store = store_at(url or "", durability, pool_size, pooled=pooled)
         else:
             self._store = localkv
 

@@ -10,6 +10,7 @@ from sqlalchemy import URL
 
 from qstore.backends import servers
 from qstore.backends.sqlite.file import Durability
+from qstore.backends.urls import Target, of_store
 from qstore.localkv import LocalKvRepository
 from qstore.repository.open_store import open_store
 
@@ -19,7 +20,8 @@ POOL_SIZE = 5
 class LazyStore:
     """A localkv that stays open for as long as a back end refers to this object. The libraries never close one."""
 
-    def __init__(self, url: URL, durability: Durability, pool_size: int) -> None:
+    def __init__(self, target: Target, url: URL, durability: Durability, pool_size: int) -> None:
+        self._target = target  # a relative path is resolved at the first use
         self._url = url
         self._durability = durability
         self._pool_size = pool_size
@@ -49,7 +51,7 @@ class LazyStore:
 
     def _open(self) -> LocalKvRepository:
         if not servers.is_of_server(self._url):
-            kv = LocalKvRepository.open(self._url, durability=self._durability)
+            kv = LocalKvRepository.open(self._target, durability=self._durability)
             finalize(self, kv.close)
             return kv
         # This creates no table, because autogenerate would then leave the table out of the application's revision.
@@ -65,9 +67,10 @@ class LazyStore:
 _on_servers: WeakValueDictionary[tuple[URL, int], LazyStore] = WeakValueDictionary()
 
 
-def store_at(url: URL, durability: Durability, pool_size: int) -> LazyStore:
-    """Return the store for a URL from `of_store`. This does not connect."""
-    store = LazyStore(url, durability, pool_size)
+def store_at(target: Target, durability: Durability, pool_size: int, *, pooled: bool = False) -> LazyStore:
+    """Return the store at a path or URL. This does not connect."""
+    url = of_store(target, "localkv", pooled=pooled)
+    store = LazyStore(target, url, durability, pool_size)
     if not servers.is_of_server(url):  # the stores on a file share its connections anyway
         return store
     return _on_servers.setdefault((url, pool_size), store)

@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from typing import Any
+from uuid import uuid4
 
 from socketio import PubSubManager
 from socketio.async_pubsub_manager import AsyncPubSubManager
@@ -49,6 +50,8 @@ class _Cursor:
         self._topic = topic
         self._started_at = time.time()
         self._first_last_id: int | None = None
+        self._misses = 0
+        """How often in a row the next entry had expired."""
 
     def note_last_id(self, last_id: int) -> None:
         """Remember which entries existed at the first read."""
@@ -58,6 +61,7 @@ class _Cursor:
     def advance(self, entry: TopicEntry[_Emitted]) -> None:
         """Move to an entry."""
         self.after = entry.id
+        self._misses = 0
 
     def is_for_clients(self, entry: TopicEntry[_Emitted]) -> bool:
         """Return whether an entry was emitted after the first client connected."""
@@ -69,7 +73,9 @@ class _Cursor:
             were_before_start = self.after <= error.resume_after <= (self._first_last_id or 0)
             if not were_before_start:
                 _log.warning("topic %r: events have expired before this server could send them", self._topic)
-            self.after = error.resume_after
+            # On a busy topic, the oldest entry expires before the next read. So skip more entries after each miss.
+            self.after = min(error.resume_after + 2**self._misses - 1, error.last_id)
+            self._misses += 1
             return 0
         if isinstance(error, UndecodableValue) and error.id is not None:
             _log.warning("%s. The entry is skipped", error)
@@ -110,7 +116,7 @@ class QstoreManager(PubSubManager):  # type: ignore[misc]  # python-socketio has
         self._topic_name = _topic_name(channel)
         self._store: LocalKvRepository | LazyStore
         if localkv is None:
-            self._store = store_at(of_store(url or "", "localkv", pooled=pooled), "normal", POOL_SIZE)
+            self._store = store_at(url or "", "normal", POOL_SIZE, pooled=pooled)
         elif isinstance(localkv, LocalKvRepository):
             self._store = localkv
         else:
@@ -121,11 +127,13 @@ class QstoreManager(PubSubManager):  # type: ignore[misc]  # python-socketio has
         """Start to listen. The server calls this when its first client connects."""
         is_patched = socket.socket.__module__ != "socket"
         if self.server.async_mode != "threading" and not is_patched:
+            self.server.manager_initialized = False  # otherwise, the next client would connect without a listener
             raise InvalidInput(
                 "async_mode",
                 f"found {self.server.async_mode!r} without monkey patching, so waiting for events would block the"
                 " server. Patch the standard library before all other imports, or pass async_mode='threading'",
             )
+        self.host_id = _new_host_id()
         self._cursor = _Cursor(self._topic_name)
         super().initialize()
 
@@ -187,6 +195,7 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
 
     def initialize(self) -> None:
         """Start to listen. The server calls this when its first client connects."""
+        self.host_id = _new_host_id()
         self._cursor = _Cursor(self._topic_name)
         super().initialize()
 
@@ -223,6 +232,11 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
                 return  # the repository was closed
             except Exception as error:  # noqa: BLE001  python-socketio would call this again without a pause
                 await asyncio.sleep(cursor.recover(error))
+
+
+def _new_host_id() -> str:
+    """A server ignores the events with its own id, which the forked workers of `gunicorn --preload` would share."""
+    return uuid4().hex
 
 
 def _check_one_store(url: object, localkv: object) -> None:

@@ -80,6 +80,16 @@ def test_a_ttl_of_0_means_no_expiry_and_an_invalid_one_is_refused_at_once(kv):
         make_region().configure("qstore", arguments={"localkv": kv, "ttl": -1})
 
 
+@pytest.mark.parametrize("pool_size", ["10", None, 0])
+def test_a_relative_path_is_resolved_at_the_first_use_and_any_pool_size_is_accepted(tmp_path, monkeypatch, pool_size):
+    (tmp_path / "later").mkdir()
+    monkeypatch.chdir(tmp_path)
+    region = make_region().configure("qstore", arguments={"url": "cache.sqlite", "pool_size": pool_size})
+    monkeypatch.chdir("later")
+    region.set("key", 1)
+    assert [file.parent.name for file in tmp_path.rglob("*.sqlite")] == ["later"]
+
+
 def test_a_dropped_mutex_is_no_longer_renewed(kv):
     mutex: Any = make_region().configure("qstore", arguments={"localkv": kv}).backend.get_mutex("key")
     mutex.acquire()

@@ -12,6 +12,7 @@ from functools import partial
 from queue import Queue
 from threading import Event, Thread
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from sqlalchemy import create_engine, inspect, make_url, text
@@ -20,7 +21,7 @@ pytest.importorskip("socketio", reason="the extra test-all contains it")
 
 import socketio
 
-from qstore import AsyncLocalKvRepository, FormatError, InvalidInput, InvalidType, LocalKvRepository
+from qstore import AsyncLocalKvRepository, EntriesMissed, FormatError, InvalidInput, InvalidType, LocalKvRepository
 from qstore.contrib import shared_stores
 from qstore.contrib import socketio as managers
 from qstore.contrib.socketio import AsyncQstoreManager, QstoreManager
@@ -258,6 +259,25 @@ def test_gevent_without_monkey_patching_is_refused(tmp_path):
     manager.server = SimpleNamespace(async_mode="gevent")
     with pytest.raises(InvalidInput, match="monkey patching"):
         manager.initialize()
+    assert manager.server.manager_initialized is False  # so the next client is refused too
+
+
+@pytest.mark.parametrize("kind", [QstoreManager, AsyncQstoreManager])
+def test_the_copies_of_a_manager_in_forked_workers_get_ids_of_their_own(kind, tmp_path):
+    manager = kind(tmp_path, write_only=True)
+    manager.server = Mock(async_mode="threading")
+    inherited = manager.host_id
+    manager.initialize()
+    assert manager.host_id != inherited
+
+
+def test_a_server_overtakes_the_expiry_on_a_busy_topic():
+    cursor = managers._Cursor(TOPIC)
+    oldest = 1000
+    for _ in range(10):
+        cursor.recover(EntriesMissed(TOPIC, after=cursor.after, last_id=9000, resume_after=oldest - 1))
+        oldest += 20  # these entries expire until the next read
+    assert oldest < cursor.after < 2000
 
 
 @contextmanager
