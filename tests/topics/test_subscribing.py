@@ -3,14 +3,16 @@
 import asyncio
 import gc
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
-from sqlalchemy import Engine, create_engine, event, make_url
+from sqlalchemy import Engine, MetaData, create_engine, event, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
-from qstore import AsyncLocalKvRepository, EntriesMissed, LocalKvRepository, LocalQueueRepository
+from qstore import AsyncLocalKvRepository, EntriesMissed, LocalKvRepository, LocalQueueRepository, mount
 from qstore.backends.database.watcher import Watcher
 from qstore.backends.postgresql.announcements import Announcements
 from qstore.backends.postgresql.listener import Listener
@@ -19,7 +21,7 @@ from qstore.localkv.topics import feed, reading
 from qstore.localkv.topics.reading import Page
 from tests.support.conditions import wait_until
 from tests.support.databases import async_url
-from tests.support.marks import POSTGRESQL
+from tests.support.marks import MYSQL, POSTGRESQL
 from tests.support.situations import disposed
 
 
@@ -53,6 +55,47 @@ def test_wait_ends_a_subscription_after_silence(kv):
     topic.publish(1)
     assert [entry.value for entry in topic.subscribe(after=0, wait=0.05)] == [1]
     assert not watcher_of(kv).feeds.has_readers
+
+
+def test_the_copies_of_an_engine_share_a_watcher(kv, kv_engine):
+    copies = [LocalKvRepository(kv_engine.execution_options(request=number)) for number in range(2)]
+    assert watcher_of(copies[0]) is watcher_of(copies[1])
+
+
+@pytest.mark.parametrize("kv_url", [POSTGRESQL, MYSQL], indirect=True)
+def test_a_subscriber_stays_in_the_schema_that_a_checkout_chooses(kv, kv_engine):
+    is_mysql = kv_engine.dialect.name == "mysql"
+    tenant = f"{kv_engine.url.database}_north"
+    own_thread = threading.get_ident()
+
+    @event.listens_for(kv_engine, "checkout")
+    def choose_tenant(connection, *_):
+        if threading.get_ident() == own_thread:
+            with closing(connection.cursor()) as cursor:
+                cursor.execute(f"USE {tenant}" if is_mysql else f"SET search_path = {tenant}")
+            connection.commit()
+
+    def publish_in_both():
+        wait_until(lambda: watcher_of(localkv).feeds.has_readers)
+        kv.topic("room", str).publish("foreign")
+        wait_until(lambda: watcher_of(localkv).feeds.polled_at > 0)
+        time.sleep(0.1)  # gives the watcher the chance to deliver the foreign entry
+        north.localkv(admin).topic("room", str).publish("own")
+
+    metadata = MetaData()
+    north = mount(metadata, stores="localkv", schema=tenant)
+    with disposed(create_engine(kv_engine.url)) as admin, ThreadPoolExecutor(1) as threads:
+        with admin.begin() as connection:
+            connection.exec_driver_sql(f"CREATE SCHEMA {tenant}")
+        try:
+            metadata.create_all(admin)
+            localkv = LocalKvRepository(kv_engine)
+            publishing = threads.submit(publish_in_both)
+            assert next(localkv.topic("room", str).subscribe(after=0, wait=50)).value == "own"
+            publishing.result()
+        finally:
+            with admin.begin() as connection:
+                connection.exec_driver_sql(f"DROP SCHEMA {tenant} {'' if is_mysql else 'CASCADE'}")
 
 
 def test_a_quiet_topic_is_still_polled(kv, monkeypatch):

@@ -20,10 +20,12 @@ class TopicOperations(NamedTuple):
     keys: LocalKvOperations
     append: Callable[[Transaction, bool, str, list[bytes], int], None]
     """Takes `is_v2`, the name of a topic, the values of its new entries, and their ttl in milliseconds."""
+    current_schema: Callable[[Transaction], str]
+    """Returns the schema that the connection uses for the table, if the mount names none."""
 
 
 OPERATIONS = {
-    "sqlite": TopicOperations(sqlite_keys, sqlite.append),
-    "postgresql": TopicOperations(postgresql_keys, postgresql.append),
-    **dict.fromkeys(MYSQL, TopicOperations(mysql_keys, mysql.append)),
+    "sqlite": TopicOperations(sqlite_keys, sqlite.append, lambda _: "main"),
+    "postgresql": TopicOperations(postgresql_keys, postgresql.append, postgresql.current_schema),
+    **dict.fromkeys(MYSQL, TopicOperations(mysql_keys, mysql.append, mysql.current_schema)),
 }

@@ -13,8 +13,7 @@ from typing import Any
 from qstore.backends.database.database import Database
 from qstore.backends.database.feeds import FeedPoll, Read
 from qstore.backends.database.transaction import StoreContext
-from qstore.localkv.interface import LocalKvOperations
-from qstore.localkv.topics.databases import OPERATIONS
+from qstore.localkv.topics.databases import OPERATIONS, TopicOperations
 from qstore.localkv.topics.reading import Page, Position, poll_pages
 
 ACTIVE_FOR = 2.0
@@ -22,6 +21,9 @@ ACTIVE_FOR = 2.0
 
 PAUSE_PER_TOPIC = 0.0002
 """Seconds between two polls of all topics, for each of them. This bounds the load of quiet topics."""
+
+OWN_READ_INTERVAL = 0.25
+"""Seconds between two reads of a subscriber in another schema than the watcher's."""
 
 Loop = asyncio.AbstractEventLoop | None
 
@@ -31,18 +33,19 @@ class Watch:
 
     def __init__(self, position: Position, loop: Loop) -> None:
         self.position = position
-        self.active_until = time.monotonic() + ACTIVE_FOR
+        self.started_at = time.monotonic()
         self.subscribers = 0
         self.woken: Any = threading.Event() if loop is None else asyncio.Event()
         self.is_done = False
         self.page: Page | None = None
-        self.has_failed = False
+        self.must_read = False
+        """Whether the watcher could not read, so that the subscribers read by themselves."""
         self._loop = loop
 
-    def finish(self, page: Page | None, *, has_failed: bool = False) -> None:
+    def finish(self, page: Page | None, *, must_read: bool = False) -> None:
         """Wake the subscribers, from any thread."""
         self.page = page
-        self.has_failed = has_failed
+        self.must_read = must_read
         self.is_done = True
         if self._loop is None:
             self.woken.set()
@@ -54,9 +57,11 @@ class Watch:
 class TopicFeed:
     """The `Feed` of a localkv. Only subscribers add and remove watches, so this needs no lock."""
 
-    def __init__(self, context: StoreContext, keys: LocalKvOperations) -> None:
+    def __init__(self, context: StoreContext, operations: TopicOperations, schema: str | None) -> None:
         self._context = context
-        self._keys = keys
+        self._operations = operations
+        self._schema = schema
+        self._schema_of_watcher: str | None = None
         self.watches: dict[object, Watch] = {}
         self._full_poll_at = -math.inf
 
@@ -67,9 +72,13 @@ class TopicFeed:
 
     def poll(self, read: Read) -> FeedPoll:
         """Read for the active watches, and from time to time for all."""
+        if self._schema_of_watcher is None:
+            self._schema_of_watcher = read(self._context, self._operations.current_schema)
+        if self._schema_of_watcher != self._schema:
+            return self._pace_own_reads()
         now = time.monotonic()
         watches = self._waiting()
-        active = [watch for watch in watches if now < watch.active_until]
+        active = [watch for watch in watches if now < watch.started_at + ACTIVE_FOR]
         next_in = math.inf
         if now >= self._full_poll_at:
             self._full_poll_at = now + PAUSE_PER_TOPIC * len({watch.position.topic for watch in watches})
@@ -78,7 +87,7 @@ class TopicFeed:
             next_in = self._full_poll_at - now
         if not watches:
             return FeedPoll(has_delivered=False, next_in=next_in)
-        pages = read(self._context, poll_pages, self._keys, _positions(watches), _positions(active))
+        pages = read(self._context, poll_pages, self._operations.keys, _positions(watches), _positions(active))
         has_delivered = False
         for watch in watches:
             page: Page | None = pages.get(watch.position)
@@ -92,19 +101,32 @@ class TopicFeed:
     def wake_all(self, *, has_failed: bool) -> None:
         """Wake all subscribers without a page."""
         for watch in self._waiting():
-            watch.finish(None, has_failed=has_failed)
+            watch.finish(None, must_read=has_failed)
+
+    def _pace_own_reads(self) -> FeedPoll:
+        """Let the subscribers poll, because the watcher would read the entries of another schema.
+
+        An application can choose the `search_path` or the database of a tenant at each checkout.
+        """
+        for watch in self._waiting():
+            if time.monotonic() >= watch.started_at + OWN_READ_INTERVAL:
+                watch.finish(None, must_read=True)
+        return FeedPoll(has_delivered=False, next_in=OWN_READ_INTERVAL)
 
     def _waiting(self) -> list[Watch]:
         return [watch for watch in self.watches.copy().values() if not watch.is_done]
 
 
 @contextmanager
-def watching(database: Database, position: Position, loop: Loop) -> Iterator[Watch]:
-    """Let the watcher look for the page after a position during a block. `loop` is that of an async subscriber."""
+def watching(database: Database, position: Position, schema: str | None, loop: Loop) -> Iterator[Watch]:
+    """Let the watcher look for the page after a position during a block.
+
+    `schema`: that of the subscriber, or None if an outage has kept it from asking. `loop`: that of an async subscriber.
+    """
     watcher = database.watcher_for_feeds()
     context = database.context
     feed = watcher.feeds.of(
-        (context.names, id(context.clock)), lambda: TopicFeed(context, OPERATIONS[database.dialect].keys)
+        (context.names, id(context.clock), schema), lambda: TopicFeed(context, OPERATIONS[database.dialect], schema)
     )
     key = object() if loop is None else (loop, position.topic, position.after)
     watch = feed.watches.get(key)

@@ -3,8 +3,17 @@
 from __future__ import annotations
 
 from qstore.backends.database.transaction import Transaction
+from qstore.backends.sql import Statement
 from qstore.localkv.mysql import operations
 from qstore.localkv.topics.layout import head_key, rows_to_append
+
+DATABASE = Statement("SELECT database()")
+
+
+def current_schema(tx: Transaction) -> str:
+    """Return the database of the URL, or that of the last `USE`."""
+    [(database,)] = tx.rows(DATABASE)
+    return str(database)
 
 
 def append(tx: Transaction, is_v2: bool, topic: str, values: list[bytes], ttl: int) -> None:

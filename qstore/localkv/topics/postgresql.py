@@ -5,6 +5,7 @@ from __future__ import annotations
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.postgresql.notifier import FEEDS
 from qstore.backends.sql import SERVER_MILLISECONDS as NOW
+from qstore.backends.sql import Statement
 from qstore.localkv.interface import OtherFormat, variants
 from qstore.localkv.postgresql import MAY_WRITE, NEW_VERSION, sweep_if_due
 from qstore.localkv.topics.layout import DAY, SERIES, entry_prefix, head_key
@@ -31,6 +32,15 @@ APPEND = variants(f"""
       ON CONFLICT (key) DO UPDATE
       SET value = excluded.value, expires_at = excluded.expires_at<v2>, version = excluded.version</v2>)
     SELECT {FEEDS.notify_in_write} FROM head""")
+
+SCHEMA = Statement("""
+    SELECT (SELECT CAST(CAST(relnamespace AS regnamespace) AS text) FROM pg_class WHERE oid = to_regclass('{kv}'))""")
+
+
+def current_schema(tx: Transaction) -> str:
+    """Return the schema in which the `search_path` finds the table."""
+    [(schema,)] = tx.rows(SCHEMA)
+    return str(schema)
 
 
 def append(tx: Transaction, is_v2: bool, topic: str, values: list[bytes], ttl: int) -> None:

@@ -11,6 +11,7 @@ from typing import Generic, TypeVar, cast
 
 from qstore.backends.database.database import LONGEST_SLEEP, ClosedDatabase, Database
 from qstore.backends.database.errors import ERRORS, is_disconnect
+from qstore.backends.database.transaction import Transaction
 from qstore.errors import EntriesMissed, InvalidInput, StoreBusy
 from qstore.localkv.topics.databases import OPERATIONS
 from qstore.localkv.topics.feed import Watch, watching
@@ -41,6 +42,8 @@ class Subscription(Generic[E]):
         self._decode = decode
         self._ends = math.inf
         self._reads_by_itself = True
+        self._schema: str | None = None
+        """Where this subscriber's connections find the store. The first read asks, if the subscriber may wait."""
 
     def __iter__(self) -> Iterator[E]:
         self._ends = time.monotonic() + self._wait
@@ -70,13 +73,13 @@ class Subscription(Generic[E]):
         return None
 
     def _wait_for_page(self) -> Page | None:
-        with watching(self._database, self._position, None) as watch:
+        with watching(self._database, self._position, self._schema, None) as watch:
             for seconds in self._sleeps(watch):
                 watch.woken.wait(min(seconds, LONGEST_SLEEP))
         return self._page_of(watch)
 
     async def _wait_for_page_async(self) -> Page | None:
-        with watching(self._database, self._position, asyncio.get_running_loop()) as watch:
+        with watching(self._database, self._position, self._schema, asyncio.get_running_loop()) as watch:
             for seconds in self._sleeps(watch):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(seconds):
@@ -84,7 +87,13 @@ class Subscription(Generic[E]):
         return self._page_of(watch)
 
     def _start_read(self) -> dict[Position, Page]:
-        return self._database.read(read_pages, OPERATIONS[self._database.dialect].keys, [self._position])
+        return self._database.read(self._read_in)
+
+    def _read_in(self, tx: Transaction) -> dict[Position, Page]:
+        operations = OPERATIONS[self._database.dialect]
+        if self._wait and self._schema is None:
+            self._schema = operations.current_schema(tx)
+        return read_pages(tx, operations.keys, [self._position])
 
     def _own_page(self, pages: dict[Position, Page]) -> Page:
         page = pages[self._position]
@@ -111,7 +120,7 @@ class Subscription(Generic[E]):
                 self._database.watcher_for_feeds().end_silent_read(time.monotonic() - SILENCE)
 
     def _page_of(self, watch: Watch) -> Page | None:
-        self._reads_by_itself = watch.has_failed
+        self._reads_by_itself = watch.must_read
         return watch.page
 
     def _entries_of(self, page: Page | None) -> Iterator[E]:
