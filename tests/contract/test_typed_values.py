@@ -135,7 +135,7 @@ def test_an_error_names_only_the_first_problems_and_escapes_them(backend):
             refused()
         assert str(raised.value).isprintable()
         assert len(str(raised.value)) < 1000
-        assert raised.value.__cause__.error_count() == 1000
+        assert str(raised.value.__cause__).startswith("1000 validation errors")
 
 
 def test_a_refused_value_is_checked_only_once(checking_backend):

@@ -38,7 +38,7 @@ def test_a_claim_and_a_receive_look_beyond_many_locked_messages(engine):
     with Session(engine) as session:
         assert len(transport.within(session).claim_many("other", 200)) == 200
         assert len(queue.within(session).receive(200)) == 200
-        assert transport.claim("worker").group_id == "group 200"
+        assert [lease.group_id for lease in transport.claim_many("worker", 1)] == ["group 200"]
         assert [message.id for message in queue.receive()] == ids[-1:]
 
 
@@ -46,19 +46,23 @@ def test_a_strict_give_back_of_an_acked_message_raises(engine):
     transport, queue = TransportRepository(engine), LocalQueueRepository(engine)
     transport.publish("group", Event(kind="placed"))
     queue.send("text")
-    for store, leased in ((transport, transport.claim("worker")), (queue, queue.receive()[0])):
-        store.ack(leased)
-        with pytest.raises((StaleLease, StaleReceipt)):
-            internals(store).give_back_strictly(leased, 0)
+    [lease] = transport.claim_many("worker", 1)
+    [message] = queue.receive()
+    transport.ack(lease)
+    queue.ack(message)
+    with pytest.raises(StaleLease):
+        internals(transport).give_back_strictly(lease, 0)
+    with pytest.raises(StaleReceipt):
+        internals(queue).give_back_strictly(message, 0)
 
 
 def test_giving_back_many_leases_keeps_the_sign_of_a_crash(engine):
     transport = TransportRepository(engine)
     transport.publish("group", Event(kind="placed"))
     transport.claim("crashed", visibility=0.001)
-    lease = transport.claim("worker", wait=50)
+    [lease] = transport.claim_many("worker", 1, wait=50)
     assert internals(transport).give_back_many([lease]) == [lease.seq]
-    again = transport.claim("worker")
+    [again] = transport.claim_many("worker", 1)
     assert (again.attempt, again.previous_lease_expired) == (2, True)
 
 
