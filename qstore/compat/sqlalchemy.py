@@ -124,7 +124,7 @@ def replace_connections(engine: Engine) -> None:
     """Let the pool of an engine replace each of its present connections at the next checkout.
 
     Without `_invalidate_time`, this calls the public `dispose`. The connections that are in use then return to a pool
-    that nobody closes, and stay open until the garbage collector finds them.
+    that the engine has dropped, and stay open until the garbage collector closes them.
     """
     if hasattr(engine.pool, "_invalidate_time"):
         engine.pool._invalidate_time = time.time()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 OUTDATED = (AttributeError, ImportError)
-"""What `pickle.loads` raises for such a value."""
+"""The exceptions that `pickle.loads` raises if the class or module of a value no longer exists."""
 
 
 def note_outdated(error: Exception) -> None:

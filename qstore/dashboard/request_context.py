@@ -27,7 +27,7 @@ class Checkup:
 
 @dataclass(frozen=True)
 class KeyCount:
-    """What a localkv holds below a prefix, or the `error` of the count. `age` is in seconds."""
+    """The numbers and sizes of the keys below a prefix, or the `error` of the count. `age` is in seconds."""
 
     prefixes: Sequence[Record] = ()
     total: Record = field(default_factory=dict)

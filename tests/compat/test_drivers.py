@@ -1,4 +1,4 @@
-"""What qstore does without each private name of a database driver."""
+"""qstore falls back or raises a clear error if a private name of a database driver is missing."""
 
 import asyncio
 import sqlite3

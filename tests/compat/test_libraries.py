@@ -1,4 +1,4 @@
-"""What qstore does without each private name of Alembic, and of the libraries of an application."""
+"""qstore falls back or raises a clear error if a private name of Alembic or another library is missing."""
 
 from datetime import timedelta
 from importlib import import_module

@@ -1,4 +1,4 @@
-"""What qstore does without each private name of SQLAlchemy."""
+"""qstore falls back or raises a clear error if a private name of SQLAlchemy is missing."""
 
 import asyncio
 import runpy

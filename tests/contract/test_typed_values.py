@@ -169,7 +169,7 @@ def test_a_value_of_another_type_or_one_that_would_change_is_refused(checking_ba
 def test_the_error_tells_two_classes_with_one_name_apart(checking_backend, define):
     first, second = define("Cart"), define("Cart")
     with pytest.raises(InvalidInput, match="another class with the same name at 0"):
-        checking_backend.localkv().typed(list[first]).put("key", [second()])  # type: ignore[valid-type]
+        checking_backend.localkv().typed(list[first]).put("key", [second()])  # type: ignore[valid-type]  # a class of this test
     with pytest.raises(InvalidInput, match="defined again"):
         checking_backend.localqueue().typed(first).send(second())
 

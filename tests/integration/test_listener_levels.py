@@ -62,7 +62,7 @@ def test_after_a_send_a_worker_starts(url: URL) -> None:
 
 
 def test_an_async_send_is_read_committed_and_keeps_the_level(url: URL) -> None:
-    pytest.importorskip("asyncpg" if url.get_backend_name() == "postgresql" else "asyncmy")
+    pytest.importorskip("asyncpg" if url.get_backend_name() == "postgresql" else "asyncmy")  # optional drivers
     engine = create_async_engine(async_url(url), isolation_level="REPEATABLE READ")
     with_listener(engine.sync_engine, "SERIALIZABLE")
     committed = []

@@ -1,4 +1,4 @@
-"""What a worker stores about a call fits into `max_allowed_packet`, and no task runs again because of it."""
+"""The rows that a worker stores for a call fit into `max_allowed_packet`, so that limit repeats no task."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ def engine(request, tmp_path):
 
 
 def waits_for_lock(engine):
-    time.sleep(0.15)  # InnoDB updates its table only if nobody has read it for 0.1 s
+    time.sleep(0.15)  # InnoDB refreshes its table of transactions only after 0.1 s without a read
     with engine.connect() as connection:
         return connection.execute(text(WAITING_SESSIONS[engine.name])).first()
 

@@ -15,7 +15,7 @@ def serve_flask(async_mode, url, listener):
     server.on_event("say", lambda text: server.emit("said", text))
     server.on_event("ask", lambda sid: server.call("question", to=sid))
     if async_mode == "gevent":
-        from gevent.pywsgi import WSGIServer  # type: ignore[import-untyped]
+        from gevent.pywsgi import WSGIServer  # type: ignore[import-untyped]  # gevent has no types
 
         WSGIServer(socket.socket(fileno=listener), app, log=None).serve_forever()
     else:
@@ -46,7 +46,7 @@ def serve_asgi(url, listener):
 if __name__ == "__main__":
     kind, url, listener = sys.argv[1:]
     if kind == "gevent":
-        from gevent import monkey  # type: ignore[import-untyped]
+        from gevent import monkey  # type: ignore[import-untyped]  # gevent has no types
 
         monkey.patch_all()
     if kind == "asgi":

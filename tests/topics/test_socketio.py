@@ -77,7 +77,7 @@ def sync_listener(url):
     try:
         yield listener
     finally:
-        kv = manager._store.kv  # type: ignore[union-attr]
+        kv = manager._store.kv  # type: ignore[union-attr]  # a URL gives a LazyStore
         with disposed(kv._database.engine):
             kv.close()  # this ends the listener
             manager.thread.join(PATIENCE)

@@ -60,12 +60,12 @@ def test_topics(tmp_path: Path) -> None:
             async for entry in topic.subscribe(after=0, wait=0):
                 assert assert_type(entry.value, Mail) == Mail()
             with pytest.raises(InvalidInput):
-                await topic.publish("text")  # type: ignore[arg-type]
+                await topic.publish("text")  # type: ignore[arg-type]  # the wrong type is under test
 
     with LocalKvRepository.open(tmp_path) as kv:
         topic = kv.topic("mails", Mail)
         topic.publish(Mail())
         assert assert_type(next(topic.subscribe(after=0)), TopicEntry[Mail]).id == topic.last_id()
         with pytest.raises(InvalidInput):
-            topic.publish("text")  # type: ignore[arg-type]
+            topic.publish("text")  # type: ignore[arg-type]  # the wrong type is under test
     asyncio.run(read())

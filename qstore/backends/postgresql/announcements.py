@@ -1,4 +1,4 @@
-"""What the notifications of one channel tell the listener, and how soon it has to poll without one."""
+"""Tracks the notifications of one channel, and decides when the listener polls without a notification."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a localkv holds: the sizes of its prefixes, its held locks and its topics. The database does the grouping."""
+"""Reads the sizes of a localkv's prefixes, its held locks and its topics. The database does the grouping."""
 
 from __future__ import annotations
 

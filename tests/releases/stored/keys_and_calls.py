@@ -1,4 +1,4 @@
-"""What 0.8.0 has added: typed values, held locks, the entries of caches and limiters, and calls on MySQL.
+"""The new stored data of 0.8.0: typed values, held locks, the entries of caches and limiters, and calls on MySQL.
 
 Run `python -m tests.releases.stored.keys_and_calls fill URL CACHE_URL` with a release, then `use` with the checkout.
 """
