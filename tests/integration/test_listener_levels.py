@@ -53,6 +53,10 @@ def level_of(engine: Engine) -> str:
         return connection.get_isolation_level()
 
 
+def checked_out(engine: Any) -> int:
+    return int(engine.pool.checkedout())
+
+
 def test_after_a_send_a_worker_starts(url: URL) -> None:
     with disposed(with_listener(create_engine(url), "READ COMMITTED")) as engine:
         assert level_of(engine) == "READ COMMITTED"
@@ -86,3 +90,33 @@ def test_a_migration_keeps_the_level(url: URL) -> None:
     with disposed(with_listener(create_engine(url), "SERIALIZABLE")) as engine:
         migrate.repair(engine, naming=tasks.stores.naming)
         assert level_of(engine) == "SERIALIZABLE"
+
+
+def test_a_listener_finds_the_connection_of_a_send_in_the_pool_when_the_transaction_has_ended(url: URL) -> None:
+    with disposed(create_engine(url)) as engine:
+        assert level_of(engine) == "REPEATABLE READ"
+        sessions = sessionmaker(engine)
+        seen = []
+
+        @event.listens_for(sessions, "after_transaction_end")
+        def note(_session, transaction) -> None:
+            if transaction.parent is None:
+                seen.append((checked_out(engine), level_of(engine)))
+
+        confirm.send(sessions)
+        assert seen == [(0, "REPEATABLE READ")]
+
+
+def test_a_failed_send_only_closes_its_session(url: URL) -> None:
+    with disposed(with_listener(create_engine(url), "SERIALIZABLE")) as engine:
+        assert level_of(engine) == "SERIALIZABLE"
+        sessions = sessionmaker(engine)
+        seen: list[object] = []
+        event.listen(sessions, "before_commit", lambda _: 1 / 0)
+        event.listen(sessions, "after_rollback", lambda _: seen.append("rollback"))
+        event.listen(sessions, "after_transaction_end", lambda *_: seen.append(checked_out(engine)))
+        with pytest.raises(ZeroDivisionError):
+            confirm.send(sessions)
+        assert seen == [0]
+        assert level_of(engine) == "SERIALIZABLE"
+        assert not tasks.find(engine)
