@@ -616,6 +616,10 @@ class AsyncMySQLSessionBackend(MySQLServerBackend, AsyncSessionBackend):
 class TursoBackend(Backend):
     """Native files opened with turso. Other processes also read them with turso."""
 
+    def __init__(self, directory: Path) -> None:
+        pytest.importorskip("turso")  # the extra `test` lacks it
+        super().__init__(directory)
+
     def sql(self, store: str, statement: str, *values: Any) -> list[tuple[Any, ...]]:
         return turso.rows(self.path(store), self.naming.of(store).render(statement), values)
 
