@@ -67,7 +67,11 @@ class Keyspace:
         if not self._hashes_all and not looks_hashed:
             with suppress(InvalidInput):
                 return check_text("key", self._prefix + text, at_most=LONGEST_NAME)
-        return self._prefix + _HASHED + sha256(text.encode(errors="surrogatepass")).hexdigest()
+        return self._prefix + _HASHED + _digest(text)
+
+    def reserved_key(self, kind: str, key: object) -> str:
+        """Return the stored key for another kind of value. No result of the method `key` equals it."""
+        return f"{self._prefix}{_HASHED}{kind}:{_digest(str(key))}"
 
     def values(self, keys: Iterable[object]) -> list[bytes | None]:
         """Return the value of each key, or None."""
@@ -78,3 +82,7 @@ class Keyspace:
     def clear(self) -> int:
         """Delete all keys of this back end. Returns their number."""
         return self.kv.delete_prefix(self._prefix)
+
+
+def _digest(text: str) -> str:
+    return sha256(text.encode(errors="surrogatepass")).hexdigest()

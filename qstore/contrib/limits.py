@@ -26,10 +26,6 @@ _DIALECTS = {
 """The names of each dialect, with its drivers. Some are listed only so that qstore refuses them: for an unknown scheme,
 the error of `limits` shows the URI with its password."""
 
-# The keys of `limits` end with a unit of time, so no key of a fixed window ends like these.
-_MOVING = "/moving"
-_SLIDING = "/sliding"
-
 _WindowType = type[MovingWindow | SlidingWindow]
 _Outcome = Literal["counted", "refused", "conflict"]
 
@@ -90,27 +86,27 @@ class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
     @override
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return self._hit(MovingWindow, key + _MOVING, limit, expiry, amount)
+        return self._hit(MovingWindow, self._moving_key(key), limit, expiry, amount)
 
     @override
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        value = self._keys.kv.get(self._keys.key(key + _MOVING))
+        value = self._keys.kv.get(self._moving_key(key))
         window = MovingWindow(value, expiry, time.time())
         return window.start, window.count
 
     @override
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return self._hit(SlidingWindow, key + _SLIDING, limit, expiry, amount)
+        return self._hit(SlidingWindow, self._sliding_key(key), limit, expiry, amount)
 
     @override
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        value = self._keys.kv.get(self._keys.key(key + _SLIDING))
+        value = self._keys.kv.get(self._sliding_key(key))
         window = SlidingWindow(value, expiry, time.time())
         return window.previous, window.seconds_left, window.current, window.ttl
 
     @override
     def clear_sliding_window(self, key: str, expiry: int) -> None:
-        self._keys.kv.delete(self._keys.key(key + _SLIDING))
+        self._keys.kv.delete(self._sliding_key(key))
 
     @override
     def check(self) -> bool:
@@ -127,22 +123,27 @@ class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     @override
     def clear(self, key: str) -> None:
         # Before version 5.2, `limits` also clears a sliding window with this method.
-        self._keys.kv.delete_many(map(self._keys.key, [key, key + _MOVING, key + _SLIDING]))
+        self._keys.kv.delete_many([self._keys.key(key), self._moving_key(key), self._sliding_key(key)])
 
-    def _hit(self, window_type: _WindowType, key: str, limit: int, expiry: int, amount: int) -> bool:
+    def _moving_key(self, key: str) -> str:
+        return self._keys.reserved_key("moving", key)
+
+    def _sliding_key(self, key: str) -> str:
+        return self._keys.reserved_key("sliding", key)
+
+    def _hit(self, window_type: _WindowType, stored_key: str, limit: int, expiry: int, amount: int) -> bool:
         """Count a hit if the limit allows it. A refused hit writes nothing."""
         if amount <= 0:
             return True
-        outcome = self._try_hit(window_type, key, limit, expiry, amount)
+        outcome = self._try_hit(window_type, stored_key, limit, expiry, amount)
         if outcome == "conflict":
             # Retry one thread at a time. Otherwise, each hit of a burst would make all other hits start again.
-            with self._retry_locks.setdefault((os.getpid(), key), threading.Lock()):
+            with self._retry_locks.setdefault((os.getpid(), stored_key), threading.Lock()):
                 while outcome == "conflict":
-                    outcome = self._try_hit(window_type, key, limit, expiry, amount)
+                    outcome = self._try_hit(window_type, stored_key, limit, expiry, amount)
         return outcome == "counted"
 
-    def _try_hit(self, window_type: _WindowType, key: str, limit: int, expiry: int, amount: int) -> _Outcome:
-        stored_key = self._keys.key(key)
+    def _try_hit(self, window_type: _WindowType, stored_key: str, limit: int, expiry: int, amount: int) -> _Outcome:
         old = self._keys.kv.get(stored_key)
         window = window_type(old, expiry, time.time())
         if window.count + amount > limit:

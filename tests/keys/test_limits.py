@@ -185,6 +185,19 @@ def test_each_strategy_counts_on_its_own_and_can_be_cleared(kv, visitor):
     assert list(kv.iter_prefix("")) == []
 
 
+@pytest.mark.parametrize("acquire", ["acquire_entry", "acquire_sliding_window_entry"])
+def test_no_counter_shares_the_key_of_a_window(clocked_kv, acquire):
+    storage = QstoreStorage(localkv=clocked_kv)
+    assert getattr(storage, acquire)("ada", 1, 60)
+    [(window_key, _)] = clocked_kv.iter_prefix("")
+    storage.reset()
+    counters = ["ada/moving", "ada/sliding", window_key.removeprefix("limits:")]
+    for counter in counters:
+        storage.incr(counter, 60)
+    storage.clear("ada")
+    assert [storage.get(counter) for counter in counters] == [1, 1, 1]
+
+
 def test_a_counter_of_version_0_8_keeps_counting(clocked_kv):
     clocked_kv.put("limits:LIMITER/ada/3/1/hour", b"2", ttl=3600)
     limiter, limit = limiter_on(clocked_kv, FIXED), parse("3/hour")
