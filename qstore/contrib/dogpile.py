@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 from weakref import finalize
 
-from dogpile.cache.api import NO_VALUE, BytesBackend, CacheMutex, CantDeserializeException, SerializedReturnType
+from dogpile.cache.api import (
+    NO_VALUE,
+    BytesBackend,
+    CacheMutex,
+    CantDeserializeException,
+    Deserializer,
+    SerializedReturnType,
+)
 from typing_extensions import override
 
 from qstore.contrib.keyspace import Keyspace
@@ -23,8 +29,9 @@ _KEYSPACE_OPTIONS = ("url", "localkv", "pooled", "durability", "hash_keys")
 
 
 def _unpickle(value: bytes) -> Any:
+    deserialize = cast(Deserializer, BytesBackend.deserializer)
     try:
-        return pickle.loads(value)  # noqa: S301  as in dogpile's own back ends
+        return deserialize(value)
     except OUTDATED as error:
         note_outdated(error)
         raise CantDeserializeException from error

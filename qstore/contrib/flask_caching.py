@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 from datetime import timedelta
 from typing import Any
 
@@ -24,10 +23,10 @@ class _Serializer(RedisSerializer):
     """Stores integers as digits, as cachelib's own serializer does only in recent versions."""
 
     @override
-    def dumps(self, value: Any, protocol: int = pickle.HIGHEST_PROTOCOL) -> bytes:
+    def dumps(self, value: Any, *args: Any, **kwargs: Any) -> bytes:
         if type(value) is int:
             return str(value).encode()
-        return super().dumps(value, protocol)
+        return super().dumps(value, *args, **kwargs)
 
 
 class QstoreCache(BaseCache):
