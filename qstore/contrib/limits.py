@@ -39,6 +39,12 @@ def _schemes() -> list[str]:
     return schemes
 
 
+def _names_database(uri: str) -> bool:
+    """Whether a URI contains the URL of a database. A subclass can register another scheme with the same beginning."""
+    scheme = uri.partition(":")[0].lower()
+    return scheme.startswith(_BEFORE_URL) and scheme in _schemes()
+
+
 class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     """Counts in fixed windows, moving windows and sliding windows. The options are those of `Keyspace`.
 
@@ -51,7 +57,7 @@ class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         self, uri: str | None = None, wrap_exceptions: bool = False, prefix: str = "limits:", **options: Any
     ) -> None:
         super().__init__(uri, wrap_exceptions)
-        if uri is not None and uri.lower().startswith(_BEFORE_URL):
+        if uri is not None and _names_database(uri):
             for name in ("url", "localkv"):
                 if options.get(name) is not None:
                     raise InvalidInput(

@@ -246,3 +246,7 @@ def test_a_wrong_uri_is_refused_without_its_password(uri, options, error, messag
     with pytest.raises(error, match=message) as raised:
         storage_from_string(uri, **options)
     assert "secret" not in str(raised.value)
+
+
+def test_the_scheme_of_a_subclass_can_begin_with_qstore_and_a_plus(clocked_kv):
+    assert QstoreStorage("qstore+metered://", localkv=clocked_kv).incr("ada", 60) == 1
