@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import threading
 import time
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
@@ -154,9 +155,12 @@ class QstoreManager(PubSubManager):  # type: ignore[misc]  # python-socketio has
                     cursor.advance(entry)
                     if cursor.is_for_clients(entry):
                         yield entry.value.message
-                return  # the repository was closed
+                break  # the repository was closed
             except Exception as error:  # noqa: BLE001  python-socketio would call this again without a pause
                 time.sleep(cursor.recover(error))
+        is_exiting = not threading.main_thread().is_alive()
+        if is_exiting:  # python-socketio would log an error if this daemon thread ended before the process
+            threading.Event().wait()
 
 
 class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-socketio has no types

@@ -271,6 +271,25 @@ def test_the_copies_of_a_manager_in_forked_workers_get_ids_of_their_own(kind, tm
     assert manager.host_id != inherited
 
 
+def test_a_server_logs_no_error_when_its_process_exits(tmp_path):
+    program = """
+import atexit
+atexit.register(lambda: manager.thread.join(0.1))  # runs after the store was closed
+import socketio, threading
+from qstore.contrib.socketio import QstoreManager
+manager = QstoreManager("events.sqlite")
+has_event = threading.Event()
+manager._handle_emit = lambda message: has_event.set()
+socketio.Server(async_mode="threading", client_manager=manager)
+manager.initialize()
+manager._publish({"method": "emit"})
+has_event.wait()
+"""
+    command = [sys.executable, "-c", program]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE, check=True)
+    assert "exited unexpectedly" not in ended.stderr
+
+
 def test_a_server_overtakes_the_expiry_on_a_busy_topic():
     cursor = managers._Cursor(TOPIC)
     oldest = 1000
