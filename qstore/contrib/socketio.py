@@ -17,7 +17,7 @@ from socketio.async_pubsub_manager import AsyncPubSubManager
 from sqlalchemy import URL
 
 from qstore.backends import commit_writes, servers
-from qstore.backends.urls import Target, of_store, with_async_driver
+from qstore.backends.urls import Target, of_store
 from qstore.common.validation import check_text
 from qstore.contrib.shared_stores import POOL_SIZE, LazyStore, store_at
 from qstore.errors import EntriesMissed, InvalidInput, InvalidType, UndecodableValue
@@ -187,11 +187,13 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
         self._topic_name = _topic_name(channel)
         self._store: AsyncLocalKvRepository | URL
         if localkv is None:
-            self._store = of_store(with_async_driver(url or ""), "localkv", pooled=pooled)
+            self._store = of_store(url or "", "localkv", pooled=pooled)
         elif isinstance(localkv, AsyncLocalKvRepository):
             self._store = localkv
         else:
             raise InvalidType.of("localkv", localkv, "an AsyncLocalKvRepository")
+        self._target = url or ""  # as given, so that `open` can choose the driver for the running event loop
+        self._pooled = pooled
         self._owns_store = localkv is None
         self._opening = asyncio.Lock()
         self.thread: asyncio.Task[None] | None = None  # python-socketio keeps the listener here
@@ -216,7 +218,9 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
             if isinstance(self._store, URL):
                 # On a server, autogenerate would leave a table that is created here out of the application's revision.
                 create = not servers.is_of_server(self._store)
-                self._store = await AsyncLocalKvRepository.open(self._store, create=create, durability="normal")
+                self._store = await AsyncLocalKvRepository.open(
+                    self._target, create=create, durability="normal", pooled=self._pooled
+                )
             return self._store.topic(self._topic_name, _Emitted, ttl=_TTL)
 
     async def _publish(self, data: dict[str, Any]) -> None:

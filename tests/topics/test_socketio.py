@@ -12,7 +12,7 @@ from functools import partial
 from queue import Queue
 from threading import Event, Thread
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from sqlalchemy import create_engine, inspect, make_url, text
@@ -288,6 +288,18 @@ has_event.wait()
     command = [sys.executable, "-c", program]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE, check=True)
     assert "exited unexpectedly" not in ended.stderr
+
+
+def test_an_async_manager_chooses_its_driver_in_the_event_loop(monkeypatch):
+    pytest.importorskip("asyncpg")
+    manager = AsyncQstoreManager("postgresql:///shop", write_only=True)
+    monkeypatch.setattr("qstore.backends.urls.is_refused_by_psycopg", lambda: True)  # as in the default loop of Windows
+    open_async = AsyncMock(side_effect=ConnectionError)
+    monkeypatch.setattr("qstore.localkv.async_repository.open_async", open_async)
+    with pytest.raises(ConnectionError):
+        asyncio.run(manager.emit("said", None))
+    _, url = open_async.call_args.args
+    assert url.drivername == "postgresql+asyncpg"
 
 
 def test_a_server_overtakes_the_expiry_on_a_busy_topic():
