@@ -29,6 +29,12 @@ class LazyStore:
         self._opening: dict[int, threading.Lock] = {}
         """By process id, and made at the first use: `gunicorn --preload` forks and then lets gevent patch locks."""
         self._error: Exception | None = None
+        self._finalizer: finalize[[], LazyStore] | None = None
+
+    @property
+    def is_closed_for_exit(self) -> bool:
+        """Whether the repository was closed because the process exits."""
+        return self._finalizer is not None and not self._finalizer.alive
 
     @property
     def kv(self) -> LocalKvRepository:
@@ -52,7 +58,7 @@ class LazyStore:
     def _open(self) -> LocalKvRepository:
         if not servers.is_of_server(self._url):
             kv = LocalKvRepository.open(self._target, durability=self._durability)
-            finalize(self, kv.close)
+            self._finalizer = finalize(self, kv.close)
             return kv
         # This creates no table, because autogenerate would then leave the table out of the application's revision.
         engine = open_store(
@@ -60,7 +66,7 @@ class LazyStore:
         )
         kv = LocalKvRepository(engine)  # as on an application's engine, locks get a few connections of their own
         finalize(self, engine.dispose)
-        finalize(self, kv.close)
+        self._finalizer = finalize(self, kv.close)
         return kv
 
 

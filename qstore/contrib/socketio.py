@@ -158,7 +158,7 @@ class QstoreManager(PubSubManager):  # type: ignore[misc]  # python-socketio has
                 break  # the repository was closed
             except Exception as error:  # noqa: BLE001  python-socketio would call this again without a pause
                 time.sleep(cursor.recover(error))
-        is_exiting = not threading.main_thread().is_alive()
+        is_exiting = isinstance(self._store, LazyStore) and self._store.is_closed_for_exit
         if is_exiting:  # python-socketio would log an error if this daemon thread ended before the process
             threading.Event().wait()
 
