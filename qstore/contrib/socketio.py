@@ -206,12 +206,19 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
         super().initialize()
 
     async def close(self) -> None:
-        """Stop listening, and close the store that the manager has opened. A `localkv` of yours stays open."""
+        """Stop listening, and close the store that the manager has opened. A `localkv` of yours stays open.
+
+        The next use opens the store again, also in another event loop, as in the tests of an application.
+        """
         if self.thread is not None:
             self.thread.cancel()
             await asyncio.wait([self.thread])
+            self.thread = None
+            self.server.manager_initialized = False  # the next client starts a new listener
         if self._owns_store and not isinstance(self._store, URL):
             await self._store.close()
+            self._store = of_store(self._target, "localkv", pooled=self._pooled)
+            self._opening = asyncio.Lock()  # a lock belongs to one event loop
 
     async def _topic(self) -> AsyncTopic[_Emitted]:
         async with self._opening:

@@ -228,6 +228,27 @@ def test_managers_create_no_table_on_a_server(postgres_url):
                 connection.execute(text("DROP SCHEMA empty CASCADE"))
 
 
+def test_an_application_can_start_again_after_its_shutdown_has_closed_the_manager(tmp_path):
+    """Each test of an application runs its lifespan, in a new event loop."""
+    manager = AsyncQstoreManager(tmp_path)
+    emitter = AsyncQstoreManager(tmp_path, write_only=True)
+    server = socketio.AsyncServer(async_mode="asgi", client_manager=manager)
+
+    async def lifespan(event):
+        messages = asyncio.Queue()
+        manager._handle_emit = messages.put
+        try:
+            await server._handle_eio_connect("client", {})
+            await asyncio.gather(emitter.emit(event, None), emitter.emit(event, None))
+            return await asyncio.wait_for(messages.get(), PATIENCE)
+        finally:
+            await manager.close()
+            await emitter.close()
+
+    for event in "first", "second":
+        assert asyncio.run(lifespan(event))["event"] == event
+
+
 def test_an_emitter_uses_its_json_module_and_keeps_an_event_for_a_minute(tmp_path):
     async def main():
         async with AsyncLocalKvRepository.open(tmp_path, clock=lambda: 1000) as kv:
