@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
-from sqlalchemy import JSON, Double, MetaData, create_engine, inspect, select, text
+from sqlalchemy import JSON, Double, MetaData, create_engine, event, inspect, select, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from qstore import Limit, Tasks, steps
@@ -168,6 +168,8 @@ def disturb(engine, chance, early):
 def test_limits_after_and_steps_hold_although_workers_are_killed_frozen_and_stopped(database, seed, tmp_path):
     (early := tmp_path / "early").touch()
     with empty_database(database, tmp_path / "app.sqlite") as engine:
+        if database == "sqlite":  # nine threads sleep with the write lock, and SQLite does not queue its writers
+            event.listen(engine, "connect", lambda driver, _: driver.execute("PRAGMA busy_timeout = 90000").close())
         Base.metadata.create_all(engine)
         count = disturb(engine, random.Random(seed), early)
         with Session(engine) as session:
