@@ -411,7 +411,7 @@ class ServerBackend(Backend):
         for (of, table), columns in SEEDS_COLUMNS.items():
             if of == store:
                 statement = statement.replace(f"SELECT * FROM {{{table}}}", f"SELECT {columns} FROM {{{table}}}")
-        if not re.match(r"\s*(SELECT|INSERT|UPDATE|DELETE|WITH)\b", statement) or "{meta}" in statement:
+        if _changes_schema(statement):
             self._schema_changed = True
         rendered = self.naming.of(store).render(statement).replace("%", "%%").replace("?", "%s")
         cursor = connection.execute(rendered, values)
@@ -422,6 +422,12 @@ class ServerBackend(Backend):
 
     def _create_async_engine(self, store: str) -> AsyncEngine:
         return create_async_engine(self._url.set(drivername=f"postgresql+{self.driver}"))
+
+
+def _changes_schema(statement: str) -> bool:
+    """Whether a statement can change a table's definition or a marker, so that no other test can use the database."""
+    harmless = "SELECT" if "{meta}" in statement else "SELECT|INSERT|UPDATE|DELETE|WITH"
+    return not re.match(rf"\s*({harmless})\b", statement)
 
 
 def _groups_with_messages(found: re.Match[str]) -> str:
@@ -546,7 +552,7 @@ class MySQLServerBackend(Backend):
         for (of, table), columns in SEEDS_COLUMNS.items():
             if of == store:
                 statement = statement.replace(f"SELECT * FROM {{{table}}}", f"SELECT {columns} FROM {{{table}}}")
-        if not re.match(r"\s*(SELECT|INSERT|UPDATE|DELETE|WITH)\b", statement) or "{meta}" in statement:
+        if _changes_schema(statement):
             self._schema_changed = True
         statement = re.sub(r"(?<![{'`])\b(key|groups)\b(?![}'`])", r"`\1`", statement)
         rendered = self.naming.of(store).render(statement).replace("%", "%%").replace("?", "%s")
