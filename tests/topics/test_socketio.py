@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import operator
 import socket
 import subprocess
 import sys
@@ -359,9 +360,12 @@ def test_clients_of_threads_gevent_and_asyncio_hear_each_other_and_a_worker(kv_u
         pytest.importorskip(library, reason="the extra test-all contains it")
     with ExitStack() as stack:
         addresses = [stack.enter_context(server_process(kind, kv_url)) for kind in ("threading", "gevent", "asgi")]
-        clients = [stack.enter_context(socketio.SimpleClient(request_timeout=PATIENCE)) for _ in addresses]
+        new_client = partial(socketio.SimpleClient, request_timeout=PATIENCE, reconnection=False)
+        clients = [stack.enter_context(new_client()) for _ in addresses]
         for client, address in zip(clients, addresses, strict=True):
             client.connect(address, transports=["websocket"], wait_timeout=PATIENCE)
+            # The client would decode each frame in a new thread, so an attachment could overtake its event.
+            client.client.eio.start_background_task = operator.call
             client.client.on("question", partial(str, address))
 
         for speaker in clients:
