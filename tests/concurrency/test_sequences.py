@@ -15,7 +15,7 @@ from qstore.transport.postgresql import statements as transport_on_a_server
 from qstore.transport.sqlite import statements as transport
 from tests.concurrency.broken_statements import broken
 from tests.concurrency.harness.sequences import STORES, run_sequence
-from tests.support.backends import CHOSEN, IN_CI, ON_A_SERVER, backend_of, parameters
+from tests.support.backends import CHOSEN, IN_CI, ON_FILES, backend_of, parameters
 from tests.support.histories import chosen
 from tests.support.marks import on_postgresql
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize("kind", parameters(CHOSEN, IN_CI))
 @pytest.mark.parametrize("store", STORES)
 def test_each_call_returns_what_the_model_expects(store: str, kind: str, tmp_path: Path) -> None:
-    for seed in chosen(4 if kind in ON_A_SERVER or "turso" in kind else 12):
+    for seed in chosen(12 if kind in ON_FILES and "turso" not in kind else 4):
         (tmp_path / f"{seed}").mkdir()
         with backend_of(kind, tmp_path / f"{seed}") as backend:
             run_sequence(backend, store, seed)

@@ -25,7 +25,7 @@ def test_the_wal_stays_small_while_a_view_has_partly_read_results(
     path = tmp_path / "transport.sqlite"
     with TransportRepository.open(path, durability="normal") as transport, open_view(path) as view:
         transport.publish_many([("g", Event(kind="early")) for _ in range(1000)])
-        half_read: list[Any] = [view.messages(chunk=10), view.groups(chunk=1)]
+        half_read: list[Any] = [view.messages(chunk=500), view.groups(chunk=1)]
         frames = [next(each) for each in half_read]
         connection = view.engine.connect()
         cursor = connection.execute(text("SELECT * FROM messages"))
@@ -39,7 +39,7 @@ def test_the_wal_stays_small_while_a_view_has_partly_read_results(
         assert not checkpoint(engine).busy
         assert log_size(engine) == 0
         engine.dispose()
-        assert sum(map(len, half_read[0])) == 20_990
+        assert sum(map(len, half_read[0])) == 20_500
         assert len(cursor.fetchall()) == 999
         chunks.close()
         connection.close()
