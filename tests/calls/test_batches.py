@@ -9,7 +9,7 @@ from qstore.calls.stored import postponement_key
 from qstore.localkv.keys import delete_keys
 from tests.calls.scene import id_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(each_app="async postgresql", scene="default")]
 
 
 CALLS = 100

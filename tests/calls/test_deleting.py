@@ -13,7 +13,11 @@ from tests.calls.trips import Trips
 from tests.support.application import BOTH_KINDS
 from tests.support.dashboard_pages import browsing
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.exhaustive_if(app="sqlite", queue="orders"),
+    pytest.mark.exhaustive_if(app="postgresql", queue="reports"),
+]
 
 
 WAYS = (

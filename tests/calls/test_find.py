@@ -21,9 +21,10 @@ from tests.calls.scene import Scene
 from tests.support.application import no_statements
 from tests.tasks.kinds import mysql_in_ci
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(each_database="postgresql", sync_scene="default")]
 
 
+@pytest.mark.exhaustive_if(each_app=["async postgresql", "async mysql"], scene="default")
 @mysql_in_ci("each_app")
 def test_each_condition(scene):
     refs = scene.each_state()

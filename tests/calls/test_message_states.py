@@ -74,6 +74,7 @@ def put_into_state(scene: Scene, steps: str) -> str:
     return ref
 
 
+@pytest.mark.exhaustive_if(each_database="sqlite", name="orders")
 @pytest.mark.exhaustive_if(each_database="postgresql", name="default")
 @pytest.mark.parametrize(
     ("name", "case"),

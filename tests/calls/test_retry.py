@@ -9,7 +9,11 @@ from tests.calls.trips import Trips
 from tests.support.application import BOTH_KINDS
 from tests.support.workflows import state_of
 
-pytestmark = [pytest.mark.exhaustive_if(app="postgresql", trips="default"), pytest.mark.slow]
+pytestmark = [
+    pytest.mark.exhaustive_if(app="postgresql", trips="default"),
+    pytest.mark.slow,
+    pytest.mark.exhaustive_if(app="sqlite", trips="orders"),
+]
 
 
 @pytest.fixture(params=BOTH_KINDS)

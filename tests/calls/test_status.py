@@ -12,7 +12,7 @@ from tests.calls.scene import Scene, id_of
 from tests.support.application import Application
 from tests.support.backends import ManualClock
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(each_database="sqlite")]
 
 
 def test_each_state(scene):

@@ -10,7 +10,7 @@ from qstore import Reject, steps
 from tests.support.application import BOTH_KINDS
 from tests.support.workflows import failing, pass_sleeps, workflow
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(each_app="async postgresql")]
 
 
 def listed(app, call, bind=None):

@@ -40,7 +40,7 @@ NO_EVENT_LOOP = r"(?s)Exception ignored in: <function BaseEventLoop.__del__.*?no
         ("opened", 8, 3000),
         exhaustive(pytest.param("async", 8, 3000)),
         exhaustive(on_postgresql(pytest.param("psycopg", 8, 3000))),
-        on_postgresql(pytest.param("asyncpg", 8, 3000)),
+        exhaustive(on_postgresql(pytest.param("asyncpg", 8, 3000))),
         exhaustive(pytest.param("turso", 3, 1500)),
     ],
 )

@@ -26,7 +26,7 @@ SHORT = 0.2
 """A lease that expires while its worker still has the message."""
 
 
-@pytest.mark.exhaustive_if(shared_backend=["async", "mysql"])
+@pytest.mark.exhaustive_if(shared_backend=["async", "postgres", "mysql"])
 def test_eight_threads_on_one_repository_process_each_message_once_and_in_order(
     shared_backend: Backend, tmp_path: Path
 ) -> None:

@@ -19,6 +19,7 @@ pytestmark = [
     pytest.mark.exhaustive_if(kv_format="localkv.v2", checking_backend="async session"),
     pytest.mark.exhaustive_if(kv_format="localkv.v2", backend=["async session", "asyncpg session", "mysql session"]),
     each_format,
+    pytest.mark.exhaustive_if(checking_backend="mysql", kv_format="localkv.v2"),
 ]
 
 

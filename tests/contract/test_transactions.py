@@ -52,6 +52,7 @@ def test_a_write_that_fails_midway_changes_nothing_and_raises_the_database_error
     _assert_failure_changes_nothing(backend, clock, write, "ABORT")
 
 
+@pytest.mark.exhaustive_if(file_backend="async session", resolution="FAIL")
 @pytest.mark.parametrize("resolution", ["FAIL", "ROLLBACK"])
 @pytest.mark.parametrize("write", MULTI_STATEMENT_WRITES)
 @each_format
@@ -227,6 +228,7 @@ def test_threads_can_share_one_transport(shared_backend: Backend) -> None:
     assert contents(shared_backend, "transport") == {"messages": [], "groups": []}
 
 
+@pytest.mark.exhaustive_if(kv_format="localkv.v2", shared_backend="mysql")
 @each_format
 def test_threads_can_share_one_localkv(shared_backend: Backend) -> None:
     kv = shared_backend.localkv()

@@ -171,6 +171,8 @@ def test_failures_that_a_retry_has_healed_are_a_hint(empty_engine, queue):
     assert not found(empty_engine)["failures"].is_hint
 
 
+@pytest.mark.exhaustive_if(empty_engine="sqlite", queue="ordered")
+@pytest.mark.exhaustive_if(empty_engine="postgresql", queue="plain")
 @pytest.mark.parametrize("queue", ["plain", "ordered"])
 def test_the_failures_before_a_wait_of_a_workflow_are_healed(empty_engine, queue):
     class Base(DeclarativeBase):

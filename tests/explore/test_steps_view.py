@@ -19,7 +19,7 @@ import qstore
 from qstore import steps
 from tests.support.conditions import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(empty_engine="sqlite")]
 
 
 RESULTS = [None, True, 0.1 + 0.2, 2**62, "null", "é'%\"", [1, "a"], {"return": {"a": None}}]

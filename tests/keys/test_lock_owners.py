@@ -48,6 +48,7 @@ def run_sections(ready, url, journal):
             time.sleep(0.002)
 
 
+@pytest.mark.exhaustive_if(kv_url="mysql")
 @pytest.mark.slow
 @only_unix("SIGSTOP")
 def test_sections_overlap_only_if_the_earlier_owner_was_killed_or_learns_of_its_loss(kv_url, tmp_path):

@@ -99,6 +99,7 @@ def test_step_retries_and_undos_agree_with_the_model(play, runner):
     play("sqlite", range(2 * HISTORIES), SHORT, in_test=runner == "tasks.drain", features=features)
 
 
+@pytest.mark.exhaustive_if(kind="async postgresql")
 @pytest.mark.exhaustive_if(kind="sqlite", runner="workers")
 @pytest.mark.exhaustive_if(kind="async postgresql", runner="tasks.drain")
 @pytest.mark.timeout(300 + 20 * HISTORIES)

@@ -58,6 +58,7 @@ def stamped_revisions(path: Path) -> list[str]:
         ]
 
 
+@pytest.mark.exhaustive_if(journal_mode="delete", store="transport")
 @pytest.mark.slow
 @pytest.mark.parametrize("way", UPGRADING)
 @pytest.mark.parametrize("journal_mode", ["delete", "wal"])

@@ -143,6 +143,7 @@ def test_mounted_stores_are_complete_or_absent_after_their_downgrade_was_killed(
         assert table_names(path) == set()
 
 
+@pytest.mark.exhaustive_if(store="localqueue")
 @pytest.mark.exhaustive_if(store="transport")
 @pytest.mark.parametrize("store", STORES)
 def test_store_of_the_reference_implementation_keeps_all_rows_after_its_upgrade_was_killed(

@@ -12,7 +12,7 @@ from qstore import InvalidInput, Limit, Reject, Tasks, migrate, mount, steps
 from tests.migration.outputs import warnings
 from tests.support.host_revisions import Revisions, run_script
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(empty_engine="postgresql")]
 
 
 DAY = 86_400

@@ -119,6 +119,7 @@ def test_a_creation_goes_on_after_a_kill(engine: Engine, upgraded: dict[str, Any
         assert len(migrate.current(engine)) == (way == "upgrade")
 
 
+@pytest.mark.exhaustive_if(to="activity.v1")
 @pytest.mark.exhaustive_if(store=["localqueue", "activity"], to=None)
 @pytest.mark.slow
 @pytest.mark.parametrize(("store", "to"), [*((store, None) for store in STORES), ("activity", "activity.v1")])

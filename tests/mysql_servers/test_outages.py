@@ -151,6 +151,8 @@ def impatient(monkeypatch):
         monkeypatch.setattr(f"qstore.worker.background.failover.{name}", value)
 
 
+@pytest.mark.exhaustive_if(app="pymysql", new_connections="close")
+@pytest.mark.exhaustive_if(app="asyncmy", new_connections="ignore")
 @pytest.mark.parametrize("new_connections", ["close", "ignore"], ids=["restart", "no greeting"])
 def test_a_worker_goes_on_after_its_server_was_away(app, url, new_connections, monkeypatch):
     def go_away(_session):

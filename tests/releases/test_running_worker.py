@@ -48,6 +48,7 @@ def running(site: Path, cwd: Path, *arguments: str) -> Iterator[Callable[[], Non
     assert process.returncode == 0
 
 
+@pytest.mark.exhaustive_if(empty_engine="sqlite")
 @pytest.mark.parametrize("way", [exhaustive("opened"), "mounted"])
 def test_a_worker_goes_on_and_records_its_attempts(way: str, site: Path, empty_engine: Engine, tmp_path: Path) -> None:
     url = empty_engine.url.render_as_string(hide_password=False)

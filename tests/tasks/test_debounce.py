@@ -12,7 +12,7 @@ from qstore.tasks.sending.deduplication import KEY_LIFETIME
 from tests.support.application import Application, no_statements
 from tests.tasks.running import in_session
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(each_app="async postgresql")]
 
 DEBOUNCE: dict[str, Any] = {"unique": "key", "replace": True, "delay": 10, "max_delay": 100}
 PLAIN = {"max_delay": None}

@@ -12,7 +12,11 @@ import qstore
 from tests.support.application import BOTH_KINDS, Application, Note
 from tests.tasks.kinds import mysql_in_ci
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.exhaustive_if(app="postgresql", queue="orders"),
+    pytest.mark.exhaustive_if(each_app="async postgresql", queue="orders"),
+]
 
 
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)

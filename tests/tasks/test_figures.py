@@ -13,7 +13,11 @@ from qstore.worker.delivery import Delivery
 from tests.support.application import BOTH_KINDS, message
 from tests.tasks.defining import steps_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.exhaustive_if(each_app="async postgresql", queue="orders"),
+    pytest.mark.exhaustive_if(each_app="sqlite", queue="default"),
+]
 
 
 DAY = 86400

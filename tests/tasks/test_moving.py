@@ -40,6 +40,8 @@ def other(each_database, tmp_path):
     app.engine.dispose()
 
 
+@pytest.mark.exhaustive_if(each_database="sqlite", is_back=False)
+@pytest.mark.exhaustive_if(each_database="postgresql", is_back=True)
 @pytest.mark.exhaustive_if(each_database="sqlite", how="copy")
 @pytest.mark.exhaustive_if(each_database="postgresql", how="export")
 @pytest.mark.parametrize("how", ["copy", "export"])

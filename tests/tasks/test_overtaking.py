@@ -7,7 +7,7 @@ from qstore.queues.internals import internals
 from tests.support.application import message
 from tests.support.workflows import failing, state_of, workflow
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(app="postgresql")]
 
 
 def orders(app, bind=None):

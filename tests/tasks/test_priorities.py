@@ -22,7 +22,11 @@ from qstore.worker.store.queue import Queue
 from tests.support.application import BOTH_KINDS, QUEUES, Application, message
 from tests.support.conditions import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.exhaustive_if(each_app="async postgresql"),
+    pytest.mark.exhaustive_if(empty_engine="postgresql"),
+]
 
 PRIORITIES = {"orders": 1, "reports": -1}
 """The ordered queue is the highest, and `default` is in the middle."""

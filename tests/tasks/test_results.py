@@ -14,7 +14,11 @@ import qstore
 from tests.support.application import BOTH_KINDS, Note, message
 from tests.support.conditions import wait_until
 
-pytestmark = [pytest.mark.exhaustive_if(each_app="async postgresql", queue="orders"), pytest.mark.slow]
+pytestmark = [
+    pytest.mark.exhaustive_if(each_app="async postgresql", queue="orders"),
+    pytest.mark.slow,
+    pytest.mark.exhaustive_if(each_app="sqlite", queue="default"),
+]
 
 
 class File(BaseModel):

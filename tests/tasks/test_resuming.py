@@ -8,7 +8,7 @@ from tests.support.conditions import wait_until
 from tests.tasks.defining import HOURLY, blocking, sleeper, workflow
 from tests.tasks.running import drain_after, waits_for
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(each_app="async postgresql")]
 
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)

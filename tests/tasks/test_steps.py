@@ -17,7 +17,7 @@ from tests.support.conditions import wait_until
 from tests.tasks.defining import note, steps_of
 from tests.tasks.kinds import mysql_in_ci
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(each_app="async mysql", queue="orders")]
 
 
 class Payment(BaseModel):

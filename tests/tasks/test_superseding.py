@@ -10,7 +10,11 @@ from qstore.tasks.running.admission import Admission
 from tests.support.application import BOTH_KINDS, message
 from tests.support.conditions import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.exhaustive_if(app="postgresql"),
+    pytest.mark.exhaustive_if(each_app="async postgresql"),
+]
 
 
 def edit(app, task, title, **options):

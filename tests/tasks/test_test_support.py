@@ -15,7 +15,11 @@ import qstore
 from tests.support.application import BOTH_KINDS, Application, Note, Own, notes_in
 from tests.support.backends import ManualClock
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.exhaustive_if(app="postgresql"),
+    pytest.mark.exhaustive_if(each_database="postgresql"),
+]
 
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 

@@ -14,7 +14,11 @@ from tests.support.application import BOTH_KINDS, Note, message, notes_in
 from tests.support.workflows import failing, pass_sleeps, state_of, step_with, workflow
 from tests.tasks.kinds import mysql_in_ci
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.exhaustive_if(app="postgresql"),
+    pytest.mark.exhaustive_if(each_app="async postgresql"),
+]
 
 
 UNDONE = ["flight", "car", "no car", "no flight"]

@@ -13,7 +13,7 @@ from qstore.explore import doctor
 from tests.support.application import BOTH_KINDS, message, no_statements, notes_in
 from tests.support.workflows import failing, pass_sleeps, state_of, workflow
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(each_app="async postgresql")]
 
 
 def states(app, *calls):

@@ -163,6 +163,7 @@ def disturb(engine, chance, early):
     return len(calls)
 
 
+@pytest.mark.exhaustive_if(database="mysql")  # there, CI runs `task_stress.py`
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("database", ["sqlite", POSTGRESQL, MYSQL])
 def test_limits_after_and_steps_hold_although_workers_are_killed_frozen_and_stopped(database, seed, tmp_path):

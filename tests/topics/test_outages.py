@@ -301,6 +301,7 @@ print({tuple(values) for values in received})
 """
 
 
+@pytest.mark.exhaustive_if(kv_url="mysql")
 def test_subscribers_that_wait_let_other_greenlets_run(kv_url):
     pytest.importorskip("gevent", reason="the extra test-all contains it")
     command = [sys.executable, "-c", WITH_GEVENT, kv_url]

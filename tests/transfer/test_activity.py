@@ -66,6 +66,7 @@ def attempts_at(place: Any, queue: str) -> list[tuple[Any, ...]]:
     return read(place, queue, "attempts", "id", "queue", "started_at", "traceback")
 
 
+@pytest.mark.exhaustive_if(way="copy")
 @pytest.mark.postgresql
 @pytest.mark.parametrize("way", ["copy", pytest.param("export", marks=pytest.mark.slow)])
 def test_rows_are_merged_and_split_by_queue(way: str, source: Any, tmp_path: Path) -> None:

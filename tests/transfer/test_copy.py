@@ -163,6 +163,7 @@ def drained(stores: Opened, min_priority: int) -> list[tuple[str, int]]:
     return order
 
 
+@pytest.mark.exhaustive_if(min_priority=3, way="directory to server")
 @each_way
 @pytest.mark.parametrize("min_priority", [0, 3])
 def test_target_delivers_messages_in_the_order_of_the_source(way: str, min_priority: int, tmp_path: Path) -> None:

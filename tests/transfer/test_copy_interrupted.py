@@ -51,6 +51,7 @@ def transfer(source: str) -> Callable[..., dict[str, int]]:
     return import_ if source.endswith("file") else copy
 
 
+@pytest.mark.exhaustive_if(way="directory to server")
 @each_way
 def test_exception_at_any_row_leaves_no_row_and_the_next_call_succeeds(way: str, tmp_path: Path) -> None:
     original, source, target = places(way, tmp_path)
@@ -106,6 +107,7 @@ def killed(*arguments: object) -> bool:
     return done.returncode == -9
 
 
+@pytest.mark.exhaustive_if(way="server to directory")
 @pytest.mark.exhaustive_if(moment="row")
 @each_way
 @pytest.mark.parametrize(
@@ -120,6 +122,7 @@ def test_call_succeeds_after_a_kill_before_the_first_commit(way: str, moment: st
     assert rows(target) == rows(original)
 
 
+@pytest.mark.exhaustive_if(way="server to directory")
 @pytest.mark.parametrize(
     ("way", "number"), [on_postgresql(pytest.param("server to directory", 1)), ("file to directory", 2)]
 )

@@ -13,7 +13,7 @@ from tests.support.events import claim, event
 from tests.support.filled_stores import new_server
 from tests.support.marks import on_postgresql
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(source="server", target="server")]
 
 
 @pytest.fixture(params=["file", on_postgresql("server")])

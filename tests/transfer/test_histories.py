@@ -107,6 +107,7 @@ def by_file(source, target):
 EACH_END = [*ENDS] * 3
 
 
+@pytest.mark.exhaustive_if(kind="postgresql")
 @pytest.mark.parametrize(("kind", "to"), [("sqlite", "postgresql"), ("postgresql", "sqlite")])
 @settings(  # no shrinking: with stores on disk, it takes minutes
     database=None,

@@ -18,6 +18,8 @@ from tests.support.conditions import wait_until
 from tests.support.idle_workers import create_queues, idle_worker, queue_on
 from tests.support.marks import MYSQL, POSTGRESQL, exhaustive
 
+pytestmark = pytest.mark.exhaustive_if(awaited="tasks", url="postgresql")
+
 
 @pytest.fixture(params=["sqlite", POSTGRESQL, exhaustive(MYSQL)])
 def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> URL:

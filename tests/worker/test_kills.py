@@ -81,6 +81,7 @@ def disturb(shop: Shop, signals: list[signal.Signals], at_most: float = 60) -> N
     check_attempts(shop)
 
 
+@pytest.mark.exhaustive_if(killed_shop="mysql")
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("signals", ["each once", exhaustive("200 at random")])
 def test_each_message_takes_effect_once_although_workers_are_killed(killed_shop: Shop, signals: str) -> None:

@@ -110,6 +110,7 @@ ENDINGS: dict[str, tuple[Callable[[HostDatabase, str, Around], None], Outcome, O
 }
 
 
+@pytest.mark.exhaustive_if(mode=["recipe", "autocommit=False"], ending=["rollback", "savepoint rollback"])
 @pytest.mark.exhaustive_if(mode="recipe", bind="Connection")
 @pytest.mark.exhaustive_if(
     mode=["recipe, BEGIN IMMEDIATE", "isolation_level=IMMEDIATE", "open_engine", "autocommit=False, listener"]
