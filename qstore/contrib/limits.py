@@ -58,14 +58,15 @@ class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     ) -> None:
         super().__init__(uri, wrap_exceptions)
         if uri is not None and _names_database(uri):
-            for name in ("url", "localkv"):
-                if options.get(name) is not None:
-                    raise InvalidInput(
-                        name,
-                        f"expected the database in the URI or in the option {name}, found both. Remove the option, or"
-                        " use the URI qstore://",
-                    )
-            options["url"] = uri[len(_BEFORE_URL) :]
+            given = [name for name in ("url", "localkv") if options.get(name) is not None]
+            if not given:
+                options["url"] = uri[len(_BEFORE_URL) :]
+            elif type(self) is QstoreStorage:  # a subclass can have read the URI itself
+                raise InvalidInput(
+                    given[0],
+                    f"expected the database in the URI or in the option {given[0]}, found both. Remove the option, or"
+                    " use the URI qstore://",
+                )
         self._keys = Keyspace(prefix=prefix, **options)
         self._retry_locks: WeakValueDictionary[tuple[int, str], threading.Lock] = WeakValueDictionary()
         """By process id and key, because no thread of a forked child would release the lock of its parent."""

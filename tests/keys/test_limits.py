@@ -10,6 +10,7 @@ import pytest
 
 pytest.importorskip("flask_limiter", reason="the extra test-all contains it")
 
+import limits.storage
 from flask import Flask
 from flask_limiter import Limiter
 from limits import parse
@@ -250,3 +251,17 @@ def test_a_wrong_uri_is_refused_without_its_password(uri, options, error, messag
 
 def test_the_scheme_of_a_subclass_can_begin_with_qstore_and_a_plus(clocked_kv):
     assert QstoreStorage("qstore+metered://", localkv=clocked_kv).incr("ada", 60) == 1
+
+
+def test_a_subclass_with_its_own_schemes_reads_the_uri_itself(clocked_kv, monkeypatch):
+    registry = vars(limits.storage)["SCHEMES"]
+    monkeypatch.setitem(registry, "qstore+sqlite", QstoreStorage)  # undoes the registration below
+
+    class OwnStorage(QstoreStorage):
+        STORAGE_SCHEME = ["qstore+sqlite"]  # noqa: RUF012  as `limits` declares it
+
+        def __init__(self, uri):
+            super().__init__(uri, localkv=clocked_kv)
+
+    storage_from_string("qstore+sqlite://").incr("ada", 60)
+    assert QstoreStorage(localkv=clocked_kv).get("ada") == 1
