@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, MetaData, create_engine, event
+from sqlalchemy import URL, Engine, MetaData, create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import sessionmaker
 
@@ -120,3 +120,24 @@ def test_a_failed_send_only_closes_its_session(url: URL) -> None:
         assert seen == [0]
         assert level_of(engine) == "SERIALIZABLE"
         assert not tasks.find(engine)
+
+
+DEADLOCKS = {
+    "postgresql": "DO $$ BEGIN RAISE deadlock_detected; END $$",
+    "mysql": "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213",
+}
+
+
+def test_a_send_that_is_repeated_after_a_deadlock_returns_its_connection_each_time(url: URL) -> None:
+    with disposed(with_listener(create_engine(url), "SERIALIZABLE")) as engine:
+        assert level_of(engine) == "SERIALIZABLE"
+        sessions = sessionmaker(engine)
+        seen: list[object] = []
+        deadlock = text(DEADLOCKS[engine.name])
+        event.listen(sessions, "before_commit", lambda session: session.execute(deadlock), once=True)
+        event.listen(sessions, "after_rollback", lambda _: seen.append("rollback"))
+        event.listen(sessions, "after_transaction_end", lambda *_: seen.append(checked_out(engine)))
+        confirm.send(sessions)
+        assert seen == ["rollback", 0, 0]
+        assert level_of(engine) == "SERIALIZABLE"
+        assert len(tasks.find(engine)) == 1
