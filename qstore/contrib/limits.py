@@ -5,9 +5,12 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Literal
 from weakref import WeakValueDictionary
 
+from limits.errors import StorageError
 from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 from typing_extensions import override
 
@@ -45,7 +48,10 @@ def _names_database(uri: str) -> bool:
     return scheme.startswith(_BEFORE_URL) and scheme in _schemes()
 
 
-class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
+# As bases, these interfaces would fix their order for a subclass that also names them.
+@MovingWindowSupport.register
+@SlidingWindowCounterSupport.register
+class QstoreStorage(Storage):
     """Counts in fixed windows, moving windows and sliding windows. The options are those of `Keyspace`.
 
     The URI is `qstore://` with the option `url` or `localkv`, or else `qstore+` followed by the URL of the database.
@@ -91,29 +97,34 @@ class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
             return time.time()
         return entry.expires_at / 1000
 
-    @override
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return self._hit(MovingWindow, self._moving_key(key), limit, expiry, amount)
+        """Count a hit in a moving window, if the limit allows it."""
+        with self._wrapping_errors():
+            return self._hit(MovingWindow, self._moving_key(key), limit, expiry, amount)
 
-    @override
-    def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        value = self._keys.kv.get(self._moving_key(key))
+    def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:  # noqa: ARG002  the interface
+        """Return the start of a moving window, and the number of its hits."""
+        with self._wrapping_errors():
+            value = self._keys.kv.get(self._moving_key(key))
         window = MovingWindow(value, expiry, time.time())
         return window.start, window.count
 
-    @override
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return self._hit(SlidingWindow, self._sliding_key(key), limit, expiry, amount)
+        """Count a hit in a sliding window, if the limit allows it."""
+        with self._wrapping_errors():
+            return self._hit(SlidingWindow, self._sliding_key(key), limit, expiry, amount)
 
-    @override
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        value = self._keys.kv.get(self._sliding_key(key))
+        """Return the hits and the remaining seconds of the previous window, and those of the current one."""
+        with self._wrapping_errors():
+            value = self._keys.kv.get(self._sliding_key(key))
         window = SlidingWindow(value, expiry, time.time())
         return window.previous, window.seconds_left, window.current, window.ttl
 
-    @override
-    def clear_sliding_window(self, key: str, expiry: int) -> None:
-        self._keys.kv.delete(self._sliding_key(key))
+    def clear_sliding_window(self, key: str, expiry: int) -> None:  # noqa: ARG002  the interface
+        """Delete the hits of a sliding window."""
+        with self._wrapping_errors():
+            self._keys.kv.delete(self._sliding_key(key))
 
     @override
     def check(self) -> bool:
@@ -131,6 +142,16 @@ class QstoreStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     def clear(self, key: str) -> None:
         # Before version 5.2, `limits` also clears a sliding window with this method.
         self._keys.kv.delete_many([self._keys.key(key), self._moving_key(key), self._sliding_key(key)])
+
+    @contextmanager
+    def _wrapping_errors(self) -> Iterator[None]:
+        """Obey `wrap_exceptions`, as `Storage` does for its own methods."""
+        try:
+            yield
+        except self.base_exceptions as error:
+            if self.wrap_exceptions:
+                raise StorageError(error) from error
+            raise
 
     def _moving_key(self, key: str) -> str:
         return self._keys.reserved_key("moving", key)

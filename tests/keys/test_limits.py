@@ -15,7 +15,7 @@ from flask import Flask
 from flask_limiter import Limiter
 from limits import parse
 from limits.errors import StorageError
-from limits.storage import storage_from_string
+from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, storage_from_string
 from limits.strategies import STRATEGIES
 from sqlalchemy import inspect, make_url
 
@@ -265,3 +265,10 @@ def test_a_subclass_with_its_own_schemes_reads_the_uri_itself(clocked_kv, monkey
 
     storage_from_string("qstore+sqlite://").incr("ada", 60)
     assert QstoreStorage(localkv=clocked_kv).get("ada") == 1
+
+
+def test_a_subclass_can_have_the_interfaces_of_windows_as_bases_in_any_order(clocked_kv):
+    class OwnStorage(QstoreStorage, SlidingWindowCounterSupport, MovingWindowSupport): ...
+
+    limiter = STRATEGIES[MOVING](OwnStorage(localkv=clocked_kv))
+    assert [limiter.hit(parse("1/hour")) for _ in range(2)] == [True, False]
