@@ -163,6 +163,46 @@ def guard_level_changes(dialect: Any) -> None:
         dialect._set_connection_characteristics = partial(_set_or_discard, set_level)
 
 
+def reset_on_return(connection: Any, reset: Callable[[Any], None]) -> None:
+    """Call a function with the driver's connection at the next checkin, after SQLAlchemy has reset its level.
+
+    A listener of `checkin` cannot be added while other threads use the pool. Without a name of the guard, the function
+    is not called.
+    """
+    if _can_guard_pool_entries():
+        entry = connection.connection._connection_record
+        entry.finalize_callback.appendleft(partial(_reset_or_discard, reset, entry))  # the last one runs first
+
+
+class PreparingBind:
+    """Stands for an engine in `Session.connection`, to prepare the connection before it gets its execution options.
+
+    It is undocumented that the session only calls `connect`. The public way is to pass a connection, but the session
+    would not close that when its transaction ends.
+    """
+
+    def __init__(self, engine: Engine, prepare: Callable[[Connection], None]) -> None:
+        self._engine = engine
+        self._prepare = prepare
+
+    def __eq__(self, other: object) -> bool:
+        """Equal the engine, so that the session finds a connection that it already has."""
+        return self._engine == other
+
+    def __hash__(self) -> int:
+        return hash(self._engine)
+
+    def connect(self) -> Connection:
+        """Return a new, prepared connection."""
+        connection = self._engine.connect()
+        try:
+            self._prepare(connection)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+
 @cache
 def _can_guard_pool_entries() -> bool:
     """Whether the pool has the names that the guard uses. Its classes have slots, so this needs no connection."""

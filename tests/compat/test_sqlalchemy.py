@@ -154,6 +154,14 @@ def test_without_a_name_of_the_guard_isolation_levels_work_unguarded(rename, new
         assert connection.get_isolation_level() == "SERIALIZABLE"
 
 
+def test_without_finalize_callback_a_connection_returns_without_a_further_reset(rename, new_engine):
+    rename("sqlalchemy.pool", "finalize_callback")
+    reset = mock.Mock()
+    with new_engine().connect() as connection:
+        compat.reset_on_return(connection, reset)
+    reset.assert_not_called()
+
+
 def test_with_all_its_names_the_guard_is_installed(new_engine):
     dialect = new_engine().dialect
     compat.guard_level_changes(dialect)

@@ -6,18 +6,28 @@ import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
-from sqlalchemy import URL, Engine, MetaData, create_engine, event, text
+from sqlalchemy import URL, Engine, create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.orm import sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 import qstore
 from qstore import migrate
 from tests.support.databases import async_url, empty_database
 from tests.support.situations import disposed
 
-metadata = MetaData()
+
+class Base(DeclarativeBase): ...
+
+
+class Audit(Base):
+    __tablename__ = "audits"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+metadata = Base.metadata
 tasks = qstore.Tasks(metadata)
 
 
@@ -128,16 +138,48 @@ DEADLOCKS = {
 }
 
 
-def test_a_send_that_is_repeated_after_a_deadlock_returns_its_connection_each_time(url: URL) -> None:
+@pytest.mark.parametrize("moment", ["after_begin", "after_flush", "before_commit"])
+def test_a_send_that_is_repeated_after_a_deadlock_returns_its_connection_each_time(url: URL, moment: str) -> None:
     with disposed(with_listener(create_engine(url), "SERIALIZABLE")) as engine:
         assert level_of(engine) == "SERIALIZABLE"
         sessions = sessionmaker(engine)
         seen: list[object] = []
-        deadlock = text(DEADLOCKS[engine.name])
-        event.listen(sessions, "before_commit", lambda session: session.execute(deadlock), once=True)
+
+        @event.listens_for(sessions, "after_begin")
+        def add_row(session, _transaction, connection) -> None:
+            session.info["connection"] = connection
+            session.add(Audit())
+
+        @event.listens_for(sessions, moment, once=True)
+        def deadlock(session, *_) -> None:
+            session.info["connection"].execute(text(DEADLOCKS[engine.name]))
+
+        @event.listens_for(sessions, "after_transaction_end")
+        def note(_session, transaction) -> None:
+            if transaction.parent is None:
+                seen.append(checked_out(engine))
+
         event.listen(sessions, "after_rollback", lambda _: seen.append("rollback"))
-        event.listen(sessions, "after_transaction_end", lambda *_: seen.append(checked_out(engine)))
         confirm.send(sessions)
         assert seen == ["rollback", 0, 0]
         assert level_of(engine) == "SERIALIZABLE"
         assert len(tasks.find(engine)) == 1
+
+
+def test_a_send_that_is_repeated_after_a_failed_commit_stores_one_call(url: URL) -> None:
+    with disposed(create_engine(url)) as engine:
+        assert level_of(engine) == "REPEATABLE READ"
+        deadlock = text(DEADLOCKS[engine.name])
+        event.listen(engine, "commit", lambda connection: connection.execute(deadlock), once=True)
+        confirm.send(engine)
+        assert len(tasks.find(engine)) == 1
+
+
+@pytest.mark.parametrize("url", [pytest.param("mysql", marks=pytest.mark.mysql)], indirect=True)
+def test_a_send_that_is_interrupted_while_its_level_is_reset_returns_its_connection(url: URL) -> None:
+    with disposed(create_engine(url)) as engine:
+        interruption = mock.patch.object(engine.dialect, "reset_isolation_level", side_effect=asyncio.CancelledError)
+        with interruption, pytest.raises(asyncio.CancelledError):
+            confirm.send(engine)
+        assert checked_out(engine) == 0
+        assert level_of(engine) == "REPEATABLE READ"

@@ -23,7 +23,7 @@ with_worker: WeakSet[Dialect] = WeakSet()
 """The dialects of the engines on which a worker has run. There, a frozen transaction of qstore loses its locks."""
 
 POOL_LEVEL = "qstore_pool_level"
-"""An execution option with the isolation level that qstore has given to a session, or to each one of a pool."""
+"""An execution option with the isolation level that the engine's pool gives to each new session."""
 
 _NAMED_LOCKS = "qstore_named_locks"
 
