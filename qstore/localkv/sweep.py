@@ -5,9 +5,7 @@ The work is proportional to what is written. Its unit is a key, and each 4 KiB o
 
 from __future__ import annotations
 
-from zlib import crc32
-
-from qstore.backends.database.transaction import Transaction
+from random import SystemRandom
 
 UNIT_BYTES = 4096
 
@@ -17,16 +15,16 @@ INTERVAL = 64
 PACE = 4
 """Units that sweeps check for each unit that is written."""
 
+draw = SystemRandom().random
+"""Returns a number from 0 to below 1. Neither the application's seed nor a fork makes processes draw the same ones."""
 
-def units_to_sweep(tx: Transaction, key: str, size: int, keys: int = 1) -> int:
+
+def units_to_sweep(size: int, keys: int = 1) -> int:
     """Return how many units a write of `size` bytes has to check for expired keys. For most writes, this is 0.
 
-    A counter alone would never become due in a process that writes only a few keys. So the counter is hashed with the
-    key.
+    The choice is random, because a counter would never become due in a process that writes only a few keys.
     """
     units = keys + size // UNIT_BYTES
     if units >= INTERVAL:
         return PACE * units
-    context = tx.context
-    context.writes += 1
-    return PACE * INTERVAL if crc32(f"{context.writes} {key}".encode()) % INTERVAL < units else 0
+    return PACE * INTERVAL if draw() < units / INTERVAL else 0

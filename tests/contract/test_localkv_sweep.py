@@ -68,3 +68,11 @@ def test_portion_has_few_large_values_and_a_large_write_sweeps_more(
         fill(kv, clock, live=0, expired=10, value=value)
         kv.put("large", value)
         assert kv.purge_expired() == 10 - sweep.PACE
+
+
+def test_repositories_that_publish_only_once_delete_expired_entries(tmp_path: Path, clock: ManualClock) -> None:
+    with LocalKvRepository.open(tmp_path, clock=clock, durability="normal") as kv:
+        for number in range(2 * sweep.INTERVAL):
+            LocalKvRepository(kv._database.engine, clock=clock).topic("news", int, ttl=1).publish(number)
+            clock.advance(1)
+        assert kv.purge_expired() <= sweep.INTERVAL

@@ -120,7 +120,7 @@ def put(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -
     """Insert or overwrite a key. Returns True."""
     statement = statements.put_sql(is_v2=is_v2, has_row_alias=on_mysql(tx).server.has_row_alias)
     tx.change(statement, key=key, value=value, ttl=ttl, version=uuid4().hex)
-    _sweep_if_due(tx, key, len(value))
+    _sweep_if_due(tx, len(value))
     return True
 
 
@@ -137,7 +137,7 @@ def put_rows(tx: Transaction, is_v2: bool, rows: Sequence[tuple[str, bytes, int 
     stored: Sequence[Row] = [(*row, uuid4().hex) for row in rows] if is_v2 else rows
     statement = statements.put_many_sql(is_v2=is_v2, has_row_alias=on_mysql(tx).server.has_row_alias)
     on_mysql(tx).change_many(statement, stored)
-    _sweep_if_due(tx, rows[0][0], sum(len(value) for _, value, _ in rows), len(rows))
+    _sweep_if_due(tx, sum(len(value) for _, value, _ in rows), len(rows))
 
 
 def put_if_absent(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -> bool:
@@ -188,7 +188,7 @@ def increment(tx: Transaction, is_v2: bool, key: str, by: int, ttl: int | None) 
     if on_mysql(tx).commits_each and 0 < by <= statements.LARGEST_STEP:
         total = tx.insert(statements.ADD_TO_COUNTER[is_v2], key=key, by=by, version=uuid4().hex)
         if total:
-            _sweep_if_due(tx, key, 0)
+            _sweep_if_due(tx, 0)
             return total
     with tx.atomic():
         return _increment_locked(tx, is_v2, key, by, ttl)
@@ -347,7 +347,7 @@ def _lock_existing(tx: Transaction, is_v2: bool, key: str) -> Stored:
 
 def _overwrite(tx: Transaction, is_v2: bool, key: str, value: bytes, expires_at: int | None) -> None:
     tx.change(statements.OVERWRITE[is_v2], key=key, value=value, expires_at=expires_at, version=uuid4().hex)
-    _sweep_if_due(tx, key, len(value))
+    _sweep_if_due(tx, len(value))
 
 
 def _expiry(now: int, ttl: int | None) -> int | None:
@@ -358,8 +358,8 @@ def _encoded(keys: Iterable[str]) -> list[bytes]:
     return [key.encode() for key in keys]
 
 
-def _sweep_if_due(tx: Transaction, key: str, size: int, keys: int = 1) -> None:
-    limit = units_to_sweep(tx, key, size, keys)
+def _sweep_if_due(tx: Transaction, size: int, keys: int = 1) -> None:
+    limit = units_to_sweep(size, keys)
     if limit:
         tx.clean_up_after_write(sweep_for_worker, limit)
 

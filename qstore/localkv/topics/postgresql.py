@@ -50,4 +50,4 @@ def append(tx: Transaction, is_v2: bool, topic: str, values: list[bytes], ttl: i
     written = tx.rows(APPEND[is_v2], **binds, notify=tx.notify_in_send())
     if not written:
         raise OtherFormat
-    sweep_if_due(tx, head, sum(map(len, values)), len(values))
+    sweep_if_due(tx, sum(map(len, values)), len(values))
