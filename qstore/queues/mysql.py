@@ -6,8 +6,10 @@ from collections.abc import Iterator, Sequence
 
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.mysql.sql import by_id, for_update, in_parts, listed
+from qstore.backends.mysql.transaction import on_mysql
 from qstore.backends.sql import statement_of
 from qstore.queues.peeking import Ranges
+from qstore.queues.reasons import shortened_reason
 
 
 def free_letter_id(tx: Transaction, key: str, id: int) -> int:
@@ -15,6 +17,11 @@ def free_letter_id(tx: Transaction, key: str, id: int) -> int:
     is_in_use = f"EXISTS (SELECT 1 FROM {{dead_letters}} WHERE {key} = :id)"
     [(other_id,)] = tx.rows(statement_of(f"SELECT max({key}) + 1 FROM {{dead_letters}} WHERE {is_in_use}"), id=id)
     return id if other_id is None else int(other_id)
+
+
+def fitting_reason(tx: Transaction, reason: str) -> str:
+    """Return the reason for a new dead letter, shortened if the server would refuse it."""
+    return reason if on_mysql(tx).fits_in_packet(reason) else shortened_reason(reason)
 
 
 def lock_letters(tx: Transaction, key: str, ids: Sequence[int] | None) -> Iterator[list[int]]:

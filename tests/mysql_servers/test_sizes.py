@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from qstore import steps
+from qstore import Reject, steps
 from qstore.backends.mysql.server import server_of
+from tests.support import mysql
 
 pytestmark = pytest.mark.mysql
 
@@ -93,3 +94,36 @@ def test_a_call_succeeds_without_arguments_whose_escapes_are_too_large(ledger, c
     status = ledger.status(sent)
     assert (status.state, status.attempts, status.arguments) == ("succeeded", 1, None)
     assert not [record for record in caplog.records if record.levelname in ("WARNING", "ERROR")]
+
+
+def stored_reason(ledger) -> str:
+    tables = [table for table in ledger.metadata.tables if table.endswith("dead_letters")]
+    [(reason,)] = mysql.rows(ledger.url, " UNION ALL ".join(f"SELECT reason FROM {table}" for table in tables))
+    return str(reason)
+
+
+@pytest.mark.parametrize("queue", ["default", "orders"])
+@pytest.mark.parametrize(("length", "stored_length"), [(LARGEST // 2, LARGEST // 2), (LARGEST, 2000)])
+def test_only_a_reason_that_is_too_large_is_shortened(ledger, queue, length, stored_length) -> None:
+    @ledger.tasks.task(queue=queue)
+    def import_prices() -> None:
+        raise Reject("ä" * length)
+
+    sent = import_prices.send(ledger.engine)
+    ledger.drain()
+    assert ledger.status(sent).state == "dead"
+    assert len(stored_reason(ledger)) == stored_length
+
+
+def test_undos_run_after_a_reason_whose_escapes_are_too_large(ledger) -> None:
+    undone: list[str] = []
+
+    @ledger.tasks.task(atomic=False)
+    def book() -> None:
+        steps.options(undo=undone.append).run("reserve", lambda: "seat")
+        raise Reject("ä" * 20_000)
+
+    sent = book.send(ledger.engine)
+    ledger.drain()
+    assert (ledger.status(sent).state, undone) == ("dead", ["seat"])
+    assert stored_reason(ledger).startswith("ä" * 1000)

@@ -99,6 +99,10 @@ class MySQLTransaction(ConnectionTransaction):
             _cleanups.setdefault(root, {})[self.context] = operation, args
             expect_cleanups(self._connection)
 
+    def fits_in_packet(self, text: str) -> bool:
+        """Whether the server takes a statement whose only large value is this text."""
+        return _packet_for(_size_of([text])) <= self.server.max_packet
+
     def insert_many(self, statement: BatchStatement, rows: Sequence[Row], step: int | None = None) -> list[int]:
         """Insert rows, and return their ids. InnoDB gives the rows of one plain INSERT ids that are `step` apart."""
         if step is None:
@@ -129,7 +133,7 @@ class MySQLTransaction(ConnectionTransaction):
     def _check_size(self, values: Iterable[object]) -> None:
         """Refuse a statement that can exceed `max_allowed_packet`. The server would drop the connection, or hang."""
         size = _size_of(values)
-        needed = 2 * size + _SQL_BYTES  # the driver can escape each byte
+        needed = _packet_for(size)
         if needed > self.server.max_packet:
             raise InvalidInput(
                 "payload",
@@ -147,6 +151,10 @@ def largest_row(engine: Engine) -> int:
     """Return the most bytes of texts and values that a statement may have, once a store has been used on the engine."""
     server = known_server(engine.dialect)
     return HIGHEST_INTEGER if server is None else (server.max_packet - _SQL_BYTES) // 2
+
+
+def _packet_for(size: int) -> int:
+    return 2 * size + _SQL_BYTES  # the driver can escape each byte
 
 
 def _size_of(values: Iterable[object]) -> int:

@@ -181,7 +181,8 @@ def dead_letter(tx: Transaction, receipt: Receipt, reason: str, must_exist: bool
     if not _has_receipt(tx, receipt):
         _raise_if_stale(tx, id, "dead_letter", or_gone=must_exist)
         return
-    tx.change(statements.ADD_LETTER, id=id, letter_id=shared.free_letter_id(tx, "id", id), reason=reason)
+    letter_id = shared.free_letter_id(tx, "id", id)
+    tx.change(statements.ADD_LETTER, id=id, letter_id=letter_id, reason=shared.fitting_reason(tx, reason))
     _delete(tx, [id])
 
 

@@ -234,7 +234,7 @@ def dead_letter(tx: Transaction, lease: Lease[EventT], reason: str, must_exist: 
             seq=lease.seq,
             priority=group.priority,
             attempts=lease.attempt,
-            reason=reason,
+            reason=shared.fitting_reason(tx, reason),
         )
         if group.tried_seq == lease.seq:  # after a redrive, the attempts begin again
             tx.change(statements.SET_ATTEMPTS, group_id=group.id, seq=0, attempts=0)
