@@ -351,3 +351,13 @@ def test_purge_keeps_an_expired_key_that_is_written_again_meanwhile(engine, sess
         session.commit()
     assert purged.result() == 0
     assert stores.localkv(engine).get("key") == b"new"
+
+
+def test_sweeps_of_the_writes_in_one_transaction_add_up(engine):
+    kv = stores.localkv(engine)
+    kv.put_many({f"old {number}": b"" for number in range(600)})
+    mysql.rows(engine.url, "UPDATE qstore_localkv_kv SET expires_at = 1")
+    with engine.execution_options(isolation_level="READ COMMITTED").begin() as connection:
+        for batch in range(2):
+            kv.within(connection).put_many({f"new {batch} {number}": b"" for number in range(64)})
+    assert kv.purge_expired() == 600 - 2 * 256

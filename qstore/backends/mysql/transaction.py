@@ -99,6 +99,12 @@ class MySQLTransaction(ConnectionTransaction):
             _cleanups.setdefault(root, {})[self.context] = operation, args
             expect_cleanups(self._connection)
 
+    def pending_cleanup(self) -> Cleanup | None:
+        """Return the store's cleanup in this transaction, which `clean_up_after_write` would replace."""
+        root = self._connection.get_transaction()
+        before_commit = {} if root is None else _cleanups.get(root, {})
+        return before_commit.get(self.context, self.cleanup)
+
     def fits_in_packet(self, text: str) -> bool:
         """Whether the server takes a statement whose only large value is this text."""
         return _packet_for(_size_of([text])) <= self.server.max_packet

@@ -360,8 +360,12 @@ def _encoded(keys: Iterable[str]) -> list[bytes]:
 
 def _sweep_if_due(tx: Transaction, size: int, keys: int = 1) -> None:
     limit = units_to_sweep(size, keys)
-    if limit:
-        tx.clean_up_after_write(sweep_for_worker, limit)
+    if not limit:
+        return
+    match on_mysql(tx).pending_cleanup():
+        case (operation, (pending_limit,)) if operation is sweep_for_worker:
+            limit += pending_limit
+    tx.clean_up_after_write(sweep_for_worker, limit)
 
 
 def sweep_for_worker(tx: Transaction, limit: int) -> int:
