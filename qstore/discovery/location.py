@@ -18,7 +18,7 @@ from qstore.discovery.queue_names import unique_names
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.formats.format import DEAD_LETTERS
 from qstore.formats.naming import MYSQL, Names, Naming
-from qstore.mounting import mount
+from qstore.mounting.metadata import add_tables
 from qstore.stores import ACTIVITY, ALL_STORES, QUEUES, Store
 
 
@@ -39,7 +39,7 @@ class StoreLocation:
     """A cache of the columns of each table that was read. None unless the view watches the schema for changes."""
 
     found = deprecated.place_found
-    tables = deprecated.place_tables({name: store.mapped for name, store in ALL_STORES.items()}, mount)
+    tables = deprecated.place_tables({name: store.mapped for name, store in ALL_STORES.items()}, add_tables)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "name", self.name or self.queue or self.store)

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 from pydantic import BaseModel
 from sqlalchemy import MetaData
 
 from qstore import autogenerate
+from qstore.backends import commit_writes
 from qstore.common.validation import check_int
-from qstore.errors import InvalidInput, InvalidType
+from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
 from qstore.formats.naming import Naming
 from qstore.mounting.arguments import check_names, check_prefixes, check_tables, wanted_formats, wanted_stores
 from qstore.mounting.classes import use_format
 from qstore.mounting.mounted import MountedStores
-from qstore.stores import ALL_STORES, LOCALQUEUE
+from qstore.stores import ALL_STORES, LOCALKV, LOCALQUEUE
 
 
 def mount(
@@ -80,6 +82,35 @@ def mount(
         engine.dispose()
         ```
     """
+    mounted = add_tables(
+        base,
+        prefix=prefix,
+        schema=schema,
+        stores=stores,
+        queues=queues,
+        ordered_queues=ordered_queues,
+        max_payload=max_payload,
+        formats=formats,
+    )
+    # The first topic can come during a request, and SQLAlchemy forbids adding a listener while its event runs.
+    if LOCALKV.name in mounted.stores:
+        with suppress(BackendUnsupported):  # only topics and tasks need the listeners, and they raise this again
+            commit_writes.listen()
+    return mounted
+
+
+def add_tables(
+    base: type[Any] | MetaData,
+    *,
+    prefix: str,
+    schema: str | None,
+    stores: Iterable[str] | None,
+    queues: Iterable[str] | None = None,
+    ordered_queues: Iterable[str] | None = None,
+    max_payload: int | None = None,
+    formats: Iterable[str] | None = None,
+) -> MountedStores:
+    """As `mount`, but without the listeners for sessions, so that a view can call it during a request."""
     declarative = isinstance(base, type) and not hasattr(base, "__table__")
     metadata = base if isinstance(base, MetaData) else getattr(base, "metadata", None) if declarative else None
     if not isinstance(metadata, MetaData):

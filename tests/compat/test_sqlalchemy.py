@@ -73,6 +73,16 @@ def test_without_dispatch_no_listener_is_added_to_the_sessions_of_the_applicatio
     listen.assert_not_called()
 
 
+def test_without_dispatch_a_mount_works_and_only_a_topic_is_refused(monkeypatch, tmp_path):
+    monkeypatch.delattr(Session, "dispatch")
+    monkeypatch.setattr(compat, "listeners_of", imported_again()["listeners_of"])
+    monkeypatch.setattr(commit_writes, "listen", commit_writes.listen.__wrapped__)
+    stores = qstore.mount(sqlalchemy.MetaData())
+    kv = stores.localkv(sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.sqlite"))
+    with refusal("SQLAlchemy", "dispatch"):
+        kv.topic("news", str)
+
+
 def test_without_event_key_a_connection_that_is_no_target_is_refused(rename, new_engine):
     rename("sqlalchemy.event.registry", "_EventKey")
     as_in_oldest_version = mock.patch.object(event, "listen", side_effect=InvalidRequestError)

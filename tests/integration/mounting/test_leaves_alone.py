@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import shutil
+import subprocess
+import sys
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -132,8 +134,46 @@ def test_operations_and_upgrades_do_not_change_the_applications_engine(
         assert _class_listeners() == classes
 
 
+FIRST_MOUNT = """
+import sys
+from sqlalchemy import MetaData, create_engine, event
+import qstore
+
+def note(target, name, *_, **__):
+    if isinstance(target, type) or target in (engine, engine.pool, engine.dialect):
+        print(getattr(target, "__name__", target), name)
+
+engine = create_engine(sys.argv[1])
+qstore.migrate.upgrade(engine, naming=qstore.Naming("qstore_"))
+with qstore.open_view(engine) as view:
+    event.listen = note
+    view.models.KvEntry
+qstore.mount(MetaData(), stores=["transport", "localqueue"])
+print("with a localkv:")
+stores = qstore.mount(MetaData())
+print("later:")
+qstore.mount(MetaData())
+stores.localkv(engine).topic("news", str)
+engine.dispose()
+"""
+
+
+@pytest.mark.slow
+def test_a_mount_changes_no_engine_and_no_class_except_for_five_listeners_of_sessions(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", FIRST_MOUNT, f"sqlite:///{tmp_path}/shop.sqlite"]
+    assert subprocess.check_output(command, text=True).splitlines() == [
+        "with a localkv:",
+        "Session after_transaction_create",
+        "Session before_commit",
+        "Session after_commit",
+        "Session after_rollback",
+        "Session after_transaction_end",
+        "later:",
+    ]
+
+
 @each_mode
-def test_a_mount_changes_no_engine_and_no_class(mode: str, tmp_path: Path, template: Template) -> None:
+def test_a_further_mount_changes_no_engine_and_no_class(mode: str, tmp_path: Path, template: Template) -> None:
     with host_database(tmp_path, mode, "Connection", template) as host:
         before, logs, classes = _engine_state(host.engine), _logger_states(), _class_listeners()
         stores = mount(MetaData(), prefix="more_")
