@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
-from qstore.backends.database.errors import in_one_line, is_disconnect
+from qstore.backends.database.errors import in_one_line, is_outage
 
 Read = Callable[..., Any]
 """`Watcher.read`, which takes the context of a store, an operation, and the arguments of the operation."""
@@ -84,7 +84,7 @@ class Feeds:
         if feeds and not self._is_failing:
             self._is_failing = True
             _log.warning("cannot read for the subscribers that wait, and tries again: %s", in_one_line(error))
-        if not is_disconnect(error):
+        if not is_outage(error):
             for feed in feeds:
                 feed.wake_all(has_failed=True)
 
