@@ -12,7 +12,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from secrets import token_hex
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
@@ -21,7 +21,8 @@ from qstore.backends.database.errors import in_one_line, is_disconnect
 from qstore.common.validation import Seconds, check_text, seconds
 from qstore.errors import InvalidInput, LockLost, LockTimeout, QstoreError, StoreBusy
 from qstore.localkv.arguments import LONGEST_KEY, OWN_PREFIX
-from qstore.repository.connections import joins_transaction, store_identity
+from qstore.localkv.topics.databases import OPERATIONS
+from qstore.repository.connections import engine_behind, joins_transaction, read_in, store_identity
 from qstore.repository.shared_pools import PoolShare
 
 LOCK_PREFIX = f"{OWN_PREFIX}lock:"
@@ -33,9 +34,10 @@ LONGEST_PAUSE = 0.2
 LONGEST_WAIT_FOR_TURN = 5.0
 """A waiter makes an attempt of its own this often, because the waiter that polls can be stuck or see another key.
 
-For example, an application can set the `search_path` of each tenant on one engine.
+For example, a subclass of the repository can put the tenant into each key.
 """
 
+R = TypeVar("R")
 Turn = TypeVar("Turn", threading.Lock, asyncio.Lock)
 
 _polling_turns: WeakValueDictionary[object, Any] = WeakValueDictionary()
@@ -59,6 +61,7 @@ class Hold:
         self.value = json.dumps({"token": token_hex(16), "host": socket.gethostname(), "pid": os.getpid()}).encode()
         self.connections = PoolShare(localkv)
         """For renewals and the release, which must not wait for the application's connections."""
+        self._context = copy_context()
         self._tell_observer: Callable[[], None] | None = None
         self.released = threading.Event()
         """Ends the thread that renews a sync lock."""
@@ -69,6 +72,10 @@ class Hold:
     def is_valid(self) -> bool:
         """Whether the key cannot have expired yet."""
         return time.monotonic() < self._valid_until
+
+    def as_owner(self, function: Callable[..., R], *args: object) -> R:
+        """Call a function with the owner's context variables, from which a pool's listener can take the tenant."""
+        return self._context.copy().run(function, *args)
 
     def until_renewal(self) -> float:
         """Return the seconds until a third of the `ttl` has passed, or until a failed renewal is repeated."""
@@ -154,12 +161,17 @@ class BaseLock:
     def _new_hold(self) -> Hold:
         return Hold(self._name, self._ttl, self._kv)
 
-    def _polling_turn(self, new_turn: Turn, loop: asyncio.AbstractEventLoop | None = None) -> Turn:
+    def _read_schema(self) -> Any:
+        """Return the schema that has the key, which can be a tenant's. For an async lock, await the result."""
+        operations = OPERATIONS[engine_behind(self._kv).name]
+        return read_in(self._kv, operations.current_schema)
+
+    def _polling_turn(self, new_turn: Turn, schema: str, loop: asyncio.AbstractEventLoop | None = None) -> Turn:
         """Return the mutex that lets only one waiter for this key poll, in this process or event loop.
 
         If all waiters polled, they would fill the application's pool, and the owner would have to queue behind them.
         """
-        waiters = os.getpid(), loop, store_identity(self._kv), self._key
+        waiters = os.getpid(), loop, store_identity(self._kv), schema, self._key
         turn: Turn = _polling_turns.setdefault(waiters, new_turn)
         return turn
 

@@ -7,7 +7,7 @@ import threading
 import time
 from typing import Self
 
-from qstore.backends.database.cancellation import finish_if_cancelled
+from qstore.backends.database.cancellation import finish_if_cancelled, run_in_background
 from qstore.errors import LockLost, QstoreError
 from qstore.localkv.lock_state import BaseLock, Hold, log, polling_pauses, waits_for_turn
 from qstore.localkv.renewal_threads import renewal_threads
@@ -27,9 +27,9 @@ class Lock(BaseLock):
         """Take the lock, and renew it until `release`. Returns False if it was not free within `wait`."""
         deadline = time.monotonic() + self._wait
         is_taken = self._take_if_free()
-        if is_taken:
-            return True
-        turn = self._polling_turn(threading.Lock())
+        if is_taken or not self._wait:
+            return is_taken
+        turn = self._polling_turn(threading.Lock(), self._read_schema())
         for timeout in waits_for_turn(deadline):
             has_turn = turn.acquire(timeout=timeout)
             if has_turn:
@@ -51,7 +51,7 @@ class Lock(BaseLock):
         hold = self._hold_to_release()
         if hold is None:
             return
-        was_held = self._end(hold)
+        was_held = hold.as_owner(self._end, hold)
         if not was_held:
             hold.raise_lost()
 
@@ -138,9 +138,9 @@ class AsyncLock(BaseLock):
         """As `Lock.acquire`. A cancelled call leaves no lock that is renewed."""
         deadline = time.monotonic() + self._wait
         is_taken = await self._take_if_free()
-        if is_taken:
-            return True
-        turn = self._polling_turn(asyncio.Lock(), asyncio.get_running_loop())
+        if is_taken or not self._wait:
+            return is_taken
+        turn = self._polling_turn(asyncio.Lock(), await self._read_schema(), asyncio.get_running_loop())
         for timeout in waits_for_turn(deadline):
             has_turn = await _acquire_within(turn, timeout)
             if has_turn:
@@ -158,7 +158,7 @@ class AsyncLock(BaseLock):
         hold = self._hold_to_release()
         if hold is None:
             return
-        was_held = await finish_if_cancelled(self._end(hold))
+        was_held = await finish_if_cancelled(self._end_as_owner(hold))
         if not was_held:
             hold.raise_lost()
 
@@ -224,6 +224,10 @@ class AsyncLock(BaseLock):
                 hold.note_failed_renewal(error)
             else:
                 hold.note_renewal(sent_at, has_token=has_token)
+
+    async def _end_as_owner(self, hold: Hold) -> bool:
+        ending: asyncio.Task[bool] = hold.as_owner(run_in_background, self._end(hold))
+        return await ending
 
     async def _end(self, hold: Hold) -> bool:
         was_valid = hold.is_valid

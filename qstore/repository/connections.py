@@ -190,6 +190,11 @@ def in_one_transaction(repository: Repository[Any] | AsyncRepository, work: Call
     return _sync_of(repository)._database.write(run)
 
 
+def read_in(repository: Repository[Any] | AsyncRepository, operation: Callable[[Transaction], object]) -> Any:
+    """Run an operation that only reads. For an async repository, await the result."""
+    return _sync_of(repository)._database.read(operation)
+
+
 def store_identity(repository: Repository[Any] | AsyncRepository) -> object:
     """Return a value that is equal for the repositories of one store on one engine."""
     database = _sync_of(repository)._database
