@@ -99,6 +99,35 @@ def test_a_free_lock_opens_no_connection_after_the_first_time(kv_url):
     assert connections.open == 0
 
 
+@on_servers
+def test_a_lone_async_lock_logs_in_only_if_the_application_uses_its_pool(kv_url):
+    async def use_locks():
+        engine = create_async_engine(async_url(make_url(kv_url)), pool_size=1, max_overflow=0)
+        connections = Connections(engine.sync_engine)
+        lock = AsyncLocalKvRepository(engine).lock("report", wait=0)
+        for _ in range(3):
+            async with lock:
+                pass
+        assert len(connections.opened) == 1
+        assert await lock.acquire()
+        async with engine.connect():
+            await lock.release()
+        assert len(connections.opened) == 2
+        await engine.dispose()
+        assert connections.open == 0
+
+    asyncio.run(use_locks())
+
+
+def test_an_exhausted_pool_names_the_cause_and_the_remedy(kv_url):
+    with (
+        disposed(create_engine(kv_url, pool_size=1, max_overflow=0, pool_timeout=0.01)) as engine,
+        engine.connect(),
+        pytest.raises(StoreBusy, match=r"a second one from the same pool.*an engine of its own"),
+    ):
+        LocalKvRepository(engine).get("key")
+
+
 @pytest.mark.parametrize("kv_url", [POSTGRESQL], indirect=True)
 def test_the_pool_of_locks_does_not_keep_a_dropped_engine_alive(kv_url):
     engine, connections = create_engine(kv_url), []
@@ -170,19 +199,18 @@ def test_a_forked_child_neither_uses_nor_closes_the_connections_of_its_parents_l
 
 
 @on_servers
-def test_the_back_ends_of_a_process_share_five_connections(kv_url):
+def test_the_back_ends_of_a_process_share_five_connections(kv_url, waiting_for_pool):
     cache, counters = Keyspace(prefix="cache:", url=kv_url), Keyspace(prefix="limits:", url=kv_url)
     engine = engine_behind(cache.kv)
     assert engine_behind(counters.kv) is engine
     assert "Pool size: 2 " in engine_behind(Keyspace(prefix="a:", url=kv_url, pool_size=2).kv).pool.status()
-    database: Any = cache.kv._database
     connections = Connections(engine)
     with disposed(create_engine(kv_url)) as other, ThreadPoolExecutor(12) as threads:
         cache.kv.put("hits", b"0")
         with other.begin() as blocking:
             LocalKvRepository(blocking).increment("hits")
             calls = [threads.submit(keys.kv.increment, "hits") for keys in (cache, counters) * 6]
-            wait_until(lambda: len(database._checkouts) == 12 - 5)
+            wait_until(lambda: len(waiting_for_pool) == 12 - 5)
         assert sorted(call.result() for call in calls) == list(range(2, 14))
     assert len(connections.opened) == 4  # the first one was opened before
     del cache, counters, calls
@@ -190,14 +218,14 @@ def test_the_back_ends_of_a_process_share_five_connections(kv_url):
 
 
 @pytest.mark.parametrize("kv_url", [POSTGRESQL], indirect=True)
-def test_a_caller_that_waits_for_a_connection_gets_the_next_free_one(kv_url):
+def test_a_caller_that_waits_for_a_connection_gets_the_next_free_one(kv_url, waiting_for_pool):
     keys = Keyspace(prefix="cache:", url=kv_url, pool_size=1)
     database: Any = keys.kv._database
     with ThreadPoolExecutor(1) as threads:
 
         def let_another_wait(_):
             waiting = threads.submit(keys.kv.exists, "key")
-            wait_until(lambda: database._checkouts)
+            wait_until(lambda: waiting_for_pool)
             return waiting
 
         assert database.read(let_another_wait).result(timeout=20) is False
