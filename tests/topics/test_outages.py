@@ -26,6 +26,7 @@ from tests.support.marks import exhaustive, on_mysql, on_postgresql
 from tests.support.mysql_proxy import MySQLProxy
 from tests.support.pgbouncer import left_in_sessions, pgbouncer
 from tests.support.proxy import start_proxy
+from tests.support.replicas import HOST, replicas
 from tests.support.situations import disposed
 
 pytestmark = pytest.mark.slow
@@ -307,3 +308,16 @@ def test_subscribers_that_wait_let_other_greenlets_run(kv_url):
     command = [sys.executable, "-c", WITH_GEVENT, kv_url]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
     assert (ended.stderr, ended.stdout) == ("", "{(0, 1, 2, 3, 4)}\n")
+
+
+@pytest.mark.postgresql
+def test_the_watcher_polls_a_standby_which_refuses_listen(watcher):
+    with replicas() as (_, standby, url), disposed(create_engine(url)) as engine:
+        metadata.create_all(engine)
+        wait_until(lambda: standby.rows("SELECT to_regclass('qstore_localkv_kv')") != [(None,)])
+        of_standby = url.set(host=HOST, port=standby.port, query={})
+        subscribers = [Subscriber(of_standby, driver) for driver in ("psycopg", "asyncpg")]
+        wait_until(lambda: watcher["polls"] or watcher["failures"])
+        publish(engine, "end")
+        assert [subscriber.wait_for_end() for subscriber in subscribers] == [["end"]] * 2
+        assert not watcher["failures"]
