@@ -58,14 +58,18 @@ def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleTy
     sys.modules["reader"] = session  # pydantic and SQLAlchemy look up annotations there
     with mock.patch.dict(os.environ):
         yield session
-    for value in vars(session).values():  # the pages leave engines and stores open until Python ends
+    for name in set(sys.modules) - before:
+        if str(getattr(sys.modules[name], "__file__", "")).startswith(str(tmp_path)) or name == "reader":
+            _close_all(sys.modules.pop(name))
+
+
+def _close_all(module: ModuleType) -> None:
+    """The pages leave engines and stores open until Python ends."""
+    for value in vars(module).values():
         if isinstance(value, Engine):
             value.dispose()
         elif isinstance(value, Repository):
             value.close()
-    for name in set(sys.modules) - before:
-        if str(getattr(sys.modules[name], "__file__", "")).startswith(str(tmp_path)) or name == "reader":
-            del sys.modules[name]
 
 
 QUICK = ("models", "queues")
