@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from sqlalchemy import URL, Engine
 
+from qstore.backends.database.pool_line import FIXED_POOL
 from qstore.backends.mysql import engine as mysql
 from qstore.backends.postgresql import engine as postgresql
 from qstore.formats.naming import MYSQL
@@ -22,11 +23,15 @@ def is_of_server(url: URL) -> bool:
 def create(url: URL, *, read_only: bool, for_store: bool = False, pool_size: int | None = None) -> Engine:
     """Create an engine. `for_store`: only qstore uses it, so its sessions get settings that suit the stores.
 
-    With `pool_size`, the engine opens at most so many connections, and keeps them all.
+    With `pool_size`, the engine opens at most so many connections, and keeps them all. The operations of a store get
+    them in their order of arrival.
     """
     pool = {} if pool_size is None else {"pool_size": pool_size, "max_overflow": 0}
     create_engine = mysql.create if url.get_backend_name() in MYSQL else postgresql.create
-    return create_engine(url, read_only=read_only, for_store=for_store, **pool)
+    engine = create_engine(url, read_only=read_only, for_store=for_store, **pool)
+    if pool_size is not None:
+        engine.update_execution_options(**{FIXED_POOL: True})
+    return engine
 
 
 def create_async(url: URL, *, read_only: bool, for_store: bool = False) -> AsyncEngine:

@@ -2,6 +2,7 @@ import pytest
 from sqlalchemy import create_engine
 
 from qstore import LocalKvRepository
+from qstore.backends.database.pool_line import PoolLine
 from tests.support import mysql, postgres
 from tests.support.marks import MYSQL, POSTGRESQL
 from tests.support.situations import disposed
@@ -30,3 +31,17 @@ def kv_engine(kv_url):
     """An engine of the application, with one connection."""
     with disposed(create_engine(kv_url, pool_size=1, max_overflow=0, pool_timeout=1)) as engine:
         yield engine
+
+
+@pytest.fixture
+def waiting_for_pool(monkeypatch):
+    """A list that grows whenever an operation begins to wait for a connection of a back end."""
+    tickets = []
+    wait = PoolLine._wait
+
+    def record(line, ticket):
+        tickets.append(ticket)
+        wait(line, ticket)
+
+    monkeypatch.setattr(PoolLine, "_wait", record)
+    return tickets

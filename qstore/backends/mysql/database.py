@@ -153,7 +153,7 @@ class MySQLEngineDatabase(EngineDatabase):
     def _try(
         self, run_once: Callable[..., None], attempt: _Try[Any], operation: Callable[..., Any], args: tuple[Any, ...]
     ) -> None:
-        with self._connect() as connection, self._running.tracking(connection):
+        with self._turn(), self._connect() as connection, self._running.tracking(connection):
             run_once(connection, attempt, lambda tx: operation(tx, *args))
             if self._is_prepared:
                 note_answer(connection)
