@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import socket
 import threading
 import time
@@ -11,6 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from typing import Any
 from uuid import uuid4
+from weakref import WeakKeyDictionary
 
 from socketio import PubSubManager
 from socketio.async_pubsub_manager import AsyncPubSubManager
@@ -19,6 +21,7 @@ from sqlalchemy import URL
 from qstore.backends import commit_writes, servers
 from qstore.backends.urls import Target, of_store
 from qstore.common.validation import check_text
+from qstore.contrib.emit_order import AsyncEmitLine, EmitLine
 from qstore.contrib.shared_stores import POOL_SIZE, LazyStore, store_at
 from qstore.errors import EntriesMissed, InvalidInput, InvalidType, UndecodableValue
 from qstore.localkv import AsyncLocalKvRepository, AsyncTopic, LocalKvRepository, Topic, TopicEntry
@@ -122,6 +125,8 @@ class QstoreManager(PubSubManager):  # type: ignore[misc]  # python-socketio has
             self._store = localkv
         else:
             raise InvalidType.of("localkv", localkv, "a sync LocalKvRepository")
+        self._emit_lines: dict[int, EmitLine] = {}
+        """By process id, and made at the first use: `gunicorn --preload` forks and then lets gevent patch locks."""
         commit_writes.listen()  # the first topic would otherwise add the listeners while other threads commit
 
     def initialize(self) -> None:
@@ -138,12 +143,38 @@ class QstoreManager(PubSubManager):  # type: ignore[misc]  # python-socketio has
         self._cursor = _Cursor(self._topic_name)
         super().initialize()
 
+    def emit(
+        self,
+        event: str,
+        data: Any,
+        namespace: str | None = None,
+        room: Any = None,
+        skip_sid: Any = None,
+        callback: Any = None,
+        to: Any = None,
+        **kwargs: Any,
+    ) -> Any:
+        """As in python-socketio. Other servers get overlapping emits in the order of their calls."""
+        with self._emit_line().place():
+            return super().emit(
+                event, data, namespace=namespace, room=room, skip_sid=skip_sid, callback=callback, to=to, **kwargs
+            )
+
+    def _emit_line(self) -> EmitLine:
+        process = os.getpid()
+        return self._emit_lines.get(process) or self._emit_lines.setdefault(process, EmitLine())
+
     def _topic(self) -> Topic[_Emitted]:
         kv = self._store.kv if isinstance(self._store, LazyStore) else self._store
         return kv.topic(self._topic_name, _Emitted, ttl=_TTL)
 
     def _publish(self, data: dict[str, Any]) -> None:
-        self._topic().publish(_Emitted(time.time(), self.json.dumps(data)))
+        emitted = _Emitted(time.time(), self.json.dumps(data))
+        line = self._emit_line()
+        with line.place() as place:
+            line.wait(place)
+            with line.publishing(place):
+                self._topic().publish(emitted)
 
     def _listen(self) -> Iterator[str]:
         cursor = self._cursor
@@ -196,6 +227,7 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
         self._pooled = pooled
         self._owns_store = localkv is None
         self._opening = asyncio.Lock()
+        self._emit_lines = WeakKeyDictionary[asyncio.AbstractEventLoop, AsyncEmitLine]()
         self.thread: asyncio.Task[None] | None = None  # python-socketio keeps the listener here
         commit_writes.listen()  # the first topic would otherwise add the listeners while other threads commit
 
@@ -215,10 +247,34 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
             await asyncio.wait([self.thread])
             self.thread = None
             self.server.manager_initialized = False  # the next client starts a new listener
+        line = self._emit_line()
+        with line.place() as place:
+            await line.wait(place)  # a waiting emit would open the store again
         if self._owns_store and not isinstance(self._store, URL):
             await self._store.close()
             self._store = of_store(self._target, "localkv", pooled=self._pooled)
             self._opening = asyncio.Lock()  # a lock belongs to one event loop
+
+    async def emit(
+        self,
+        event: str,
+        data: Any,
+        namespace: str | None = None,
+        room: Any = None,
+        skip_sid: Any = None,
+        callback: Any = None,
+        to: Any = None,
+        **kwargs: Any,
+    ) -> Any:
+        """As in python-socketio. Other servers get overlapping emits in the order of their calls."""
+        with self._emit_line().place():
+            return await super().emit(
+                event, data, namespace=namespace, room=room, skip_sid=skip_sid, callback=callback, to=to, **kwargs
+            )
+
+    def _emit_line(self) -> AsyncEmitLine:
+        loop = asyncio.get_running_loop()
+        return self._emit_lines.get(loop) or self._emit_lines.setdefault(loop, AsyncEmitLine())
 
     async def _topic(self) -> AsyncTopic[_Emitted]:
         async with self._opening:
@@ -231,8 +287,13 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
             return self._store.topic(self._topic_name, _Emitted, ttl=_TTL)
 
     async def _publish(self, data: dict[str, Any]) -> None:
-        topic = await self._topic()
-        await topic.publish(_Emitted(time.time(), self.json.dumps(data)))
+        emitted = _Emitted(time.time(), self.json.dumps(data))
+        line = self._emit_line()
+        with line.place() as place:
+            await line.wait(place)
+            with line.publishing(place):
+                topic = await self._topic()
+                await topic.publish(emitted)
 
     async def _listen(self) -> AsyncIterator[str]:
         cursor = self._cursor
