@@ -29,7 +29,7 @@ class PartlyCounted(dict[str, Any]):
 def encode_payload(payload: object, limit: int, adapter: TypeAdapter[Any] | None) -> tuple[str, str]:
     """Return the type and the text of a payload, as the store saves them."""
     if adapter is not None:
-        return "json", check_size("payload", dump_typed("payload", payload, adapter), limit)
+        return "json", dump_typed("payload", payload, adapter, at_most=limit)
     if isinstance(payload, str):
         return "text", check_size("payload", check_text("payload", payload, or_empty=True), limit)
     if type(payload) is not dict and isinstance(payload, PartlyCounted):

@@ -17,7 +17,7 @@ from qstore.backends.binds import CallerTransaction
 from qstore.backends.database.database import Database
 from qstore.backends.database.transaction import Transaction
 from qstore.common.validation import Seconds, adapter_for, check_int, check_text, seconds
-from qstore.errors import PayloadTooLarge, UndecodableValue, short_repr
+from qstore.errors import UndecodableValue, short_repr
 from qstore.localkv.arguments import LARGEST_PORTABLE_VALUE, check_portable
 from qstore.localkv.interface import LocalKvOperations
 from qstore.localkv.topics import publishing
@@ -56,13 +56,16 @@ class TopicSettings(Generic[T]):
         """In milliseconds."""
         self._adapter = adapter_for(value_type, "value_type")
         self._largest = LARGEST_PORTABLE_VALUE if portable else LARGEST_ENTRY
+        self._portable = portable
+
+    def allow_size(self, size: int) -> None:
+        """Accept entries of so many bytes. A portable repository keeps its limit."""
+        if not self._portable:
+            self._largest = size
 
     def encode(self, value: T) -> bytes:
         """Return the JSON of a value."""
-        raw = dump_typed("value", value, self._adapter).encode()
-        if len(raw) > self._largest:
-            raise PayloadTooLarge("value", size=len(raw), limit=self._largest)
-        return raw
+        return dump_typed("value", value, self._adapter, at_most=self._largest).encode()
 
     def decode(self, id: int, raw: bytes) -> TopicEntry[T]:
         """Return the entry with this JSON."""
@@ -147,6 +150,11 @@ class AsyncTopic(Generic[T]):
     def subscribe(self, *, after: int, wait: Seconds | None = None) -> AsyncIterator[TopicEntry[T]]:
         """As `Topic.subscribe`, for `async for`."""
         return aiter(_subscription(self._database_of, self._settings, after, wait))
+
+
+def allow_entry_size(topic: Topic[T] | AsyncTopic[T], size: int) -> None:
+    """Let a topic of qstore's own publish entries of so many bytes. Subscribers read entries of any size."""
+    topic._settings.allow_size(size)
 
 
 def _last_id(tx: Transaction, keys: LocalKvOperations, topic: str) -> int:
