@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import Statement
@@ -31,6 +31,16 @@ VERSION = """(SELECT nullif(CAST(coalesce(version, '') AS text), 'localkv.v1') F
 If the table has no column `version`, the name means that of `entry`, which must be 'localkv.v1'. The result is then
 NULL. A table that was converted by hand can have NULL in the column, which counts as an empty version.
 """
+
+
+class PurgedBatch(NamedTuple):
+    """The result of `purge_batch`."""
+
+    deleted: int
+    is_full: bool
+    """Whether the batch has reached its limit, so that more keys can follow."""
+    last_rowid: int = 0
+    """The last row that SQLite has checked. The servers need no position: they have an index on the expiry."""
 
 
 class OtherFormat(Exception):
@@ -124,6 +134,9 @@ class LocalKvOperations(Protocol):
 
     def purge_expired(self, tx: Transaction) -> int:
         """Delete all expired keys. Returns their number."""
+
+    def purge_batch(self, tx: Transaction, after: int, limit: int, /) -> PurgedBatch:
+        """Delete up to `limit` expired keys. `after`: the `last_rowid` of the previous batch, or 0."""
 
     def sweep_for_worker(self, tx: Transaction, units: int, /) -> int:
         """Delete some expired keys, with the work that `sweep.py` calls `units`. Returns their number."""

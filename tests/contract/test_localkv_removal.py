@@ -1,4 +1,4 @@
-"""`pop`, `touch`, `delete_many` and `delete_prefix`."""
+"""`pop`, `touch`, `delete_many`, `delete_prefix` and `purge_expired`."""
 
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from qstore import InvalidInput, InvalidType
-from qstore.localkv import prefixes
+from qstore.localkv import batches
 from tests.contract.formats import each_format, only_v2
 from tests.support.backends import every_backend
 
@@ -78,7 +78,7 @@ def test_delete_many_counts_each_live_key_once(kv, backend):
 
 @every_backend
 def test_delete_prefix_works_in_batches_and_takes_no_pattern(kv, backend, monkeypatch):
-    monkeypatch.setattr("qstore.localkv.prefixes.BATCH", 2)
+    monkeypatch.setattr("qstore.localkv.batches.BATCH", 2)
     kv.put_many(dict.fromkeys(["a", "a:", "a:ü", "a;", "A:b", "a%b", "a_b"], b""))
     assert [kv.delete_prefix(prefix) for prefix in ("a%", "a_", "a:", "a:")] == [1, 1, 4, 0]
     assert stored_keys(backend) == ["A:b", "a", "a;"]
@@ -86,9 +86,9 @@ def test_delete_prefix_works_in_batches_and_takes_no_pattern(kv, backend, monkey
 
 def test_delete_prefix_pauses_for_other_writers_on_sqlite(shared_backend, monkeypatch):
     sleep, async_sleep = Mock(return_value=None), AsyncMock()
-    monkeypatch.setattr(prefixes, "time", SimpleNamespace(sleep=sleep, monotonic=count().__next__))
-    monkeypatch.setattr(prefixes, "asyncio", SimpleNamespace(sleep=async_sleep))
-    monkeypatch.setattr(prefixes, "BATCH", 1)
+    monkeypatch.setattr(batches, "time", SimpleNamespace(sleep=sleep, monotonic=count().__next__))
+    monkeypatch.setattr(batches, "asyncio", SimpleNamespace(sleep=async_sleep))
+    monkeypatch.setattr(batches, "BATCH", 1)
     kv = shared_backend.localkv()
     kv.put_many({"a1": b"", "a2": b"", "a3": b""})
     assert kv.delete_prefix("a") == 3
@@ -96,7 +96,7 @@ def test_delete_prefix_pauses_for_other_writers_on_sqlite(shared_backend, monkey
 
 
 def test_delete_prefix_keeps_the_keys_of_qstore(backend, monkeypatch):
-    monkeypatch.setattr("qstore.localkv.prefixes.BATCH", 2)
+    monkeypatch.setattr("qstore.localkv.batches.BATCH", 2)
     kv, own = backend.localkv(), [f"qstore:lock:{number}" for number in range(5)]
     kv.put_many(dict.fromkeys([*own, "qstore", "queue"], b""))
     assert [kv.delete_prefix(prefix) for prefix in ("qstore:lock:", "q")] == [0, 2]
@@ -113,3 +113,22 @@ def test_bad_arguments_delete_nothing(kv):
     with pytest.raises(InvalidInput, match="ttl"):
         kv.touch("a:live", -1)
     assert kv.exists("a:live")
+
+
+@every_backend
+def test_purge_expired_works_in_batches_and_pauses_for_other_writers_on_sqlite(backend, clock, monkeypatch):
+    kv = backend.localkv(clock=clock)
+    kv.put_many({"a": b"", "b": b""})
+    kv.put_many({f"expired {number}": b"" for number in range(5)}, ttl=1)
+    clock.advance(1)
+    stored_at_pauses = []
+
+    def pause(_seconds):
+        stored_at_pauses.append(len(stored_keys(backend)))
+
+    monkeypatch.setattr(batches, "time", SimpleNamespace(sleep=pause, monotonic=count().__next__))
+    monkeypatch.setattr(batches, "asyncio", SimpleNamespace(sleep=AsyncMock(side_effect=pause)))
+    monkeypatch.setattr(batches, "BATCH", 2)
+    assert kv.purge_expired() == 5
+    assert stored_keys(backend) == ["a", "b"]
+    assert stored_at_pauses == ([7, 5, 3] if backend.one_writer and not backend.joins else [])

@@ -119,6 +119,7 @@ HOT: dict[str, tuple[str, Statement, dict[str, Any]]] = {
     "put if absent": ("localkv", kv.PUT_IF_ABSENT[0], {"key": "key 0050010", "value": b"v", "ttl": None}),
     "put two": ("localkv", kv.PUT_MANY[0], {"keys": ["key 0050000", "new"], "values": [b"v", b"w"], "ttl": 5}),
     "sweep": ("localkv", kv.SWEEP, {"limit": 256}),
+    "purge a batch": ("localkv", kv.PURGE_BATCH, {"limit": 256}),
     "delete expired": ("localkv", kv.DELETE_EXPIRED, {"key": "key 0050000"}),
     "scan a page": ("localkv", kv.SCAN, {"prefix": "key 00", "end": "key 01", "offset": 0, "limit": 20}),
     "scan a rare prefix": ("localkv", kv.SCAN, {"prefix": "key 00500", "end": "key 00501", "offset": 0, "limit": 500}),

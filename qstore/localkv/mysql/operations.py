@@ -21,7 +21,16 @@ from qstore.common.clock import milliseconds
 from qstore.common.validation import HIGHEST_INTEGER, check_text
 from qstore.errors import StoreBusy, short_repr
 from qstore.formats import LOCALKV
-from qstore.localkv.interface import NO_END, NUMBER, Entry, Items, OtherFormat, first_after, not_a_number_error
+from qstore.localkv.interface import (
+    NO_END,
+    NUMBER,
+    Entry,
+    Items,
+    OtherFormat,
+    PurgedBatch,
+    first_after,
+    not_a_number_error,
+)
 from qstore.localkv.mysql import statements
 from qstore.localkv.sweep import units_to_sweep
 
@@ -281,8 +290,20 @@ def keys_from(tx: Transaction, prefix: str, start: bytes, limit: int) -> list[by
 
 def purge_expired(tx: Transaction) -> int:
     """Delete all expired keys. Returns their number."""
+    return _delete_expired(tx, [key for (key,) in tx.rows(statements.ALL_EXPIRED)])
+
+
+def purge_batch(tx: Transaction, _after: int, limit: int) -> PurgedBatch:
+    """Delete up to `limit` expired keys. Unlike a sweep, this waits for locked keys."""
+    keys = [key for (key,) in tx.rows(statements.FIRST_EXPIRED, limit=limit)]
+    deleted = _delete_expired(tx, keys)
+    return PurgedBatch(deleted, is_full=len(keys) == limit)
+
+
+def _delete_expired(tx: Transaction, keys: Sequence[str]) -> int:
+    """Delete and count the keys that are still expired."""
     count = 0
-    for part in in_parts(_encoded(key for (key,) in tx.rows(statements.ALL_EXPIRED))):
+    for part in in_parts(_encoded(keys)):
         count += tx.change(statements.DELETE_EXPIRED, keys=part)
     return count
 
