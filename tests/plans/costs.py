@@ -23,6 +23,7 @@ from sqlalchemy import Engine
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository, open_engine
 from qstore.backends.sqlite.file import CLOCK_TICK
+from tests.support.sweeps import fix_sweeps
 from tests.support.twins import store_connection
 
 __all__ = ["COSTS", "Cost", "counted", "operations", "shown", "table", "written"]
@@ -176,4 +177,5 @@ def shown(costs: dict[str, Cost]) -> str:
 
 
 if __name__ == "__main__":
+    fix_sweeps()
     print(shown(table()))
