@@ -1,4 +1,4 @@
-"""The typed values, locks, cache entries, hits of limiters and calls that a release has stored hold in the checkout."""
+"""The typed values, locks, topics, cache entries, hits of limiters and calls of a release hold in the checkout."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from tests.support.databases import empty_database
 pytestmark = pytest.mark.slow
 
 FIRST_STORED_BY = "07eb86d2"
+TOPICS_FIRST_STORED_BY = "133b608f"
 
 DATABASES = [
     "sqlite",
@@ -31,5 +32,8 @@ def test_keys_and_calls_of_a_release_hold(
     with empty_database(database, tmp_path / "shop.sqlite") as engine:
         url = engine.url.render_as_string(hide_password=False)
         cache_url = url.replace("shop.sqlite", "cache.sqlite")
-        run_with(release_site, "tests.releases.stored.keys_and_calls", "fill", url, cache_url, cwd=tmp_path)
-        run_with(checkout_site, "tests.releases.stored.keys_and_calls", "use", url, cache_url, cwd=tmp_path)
+        arguments = [url, cache_url]
+        if RELEASES.index(release) >= RELEASES.index(TOPICS_FIRST_STORED_BY):
+            arguments.append("--topics")
+        run_with(release_site, "tests.releases.stored.keys_and_calls", "fill", *arguments, cwd=tmp_path)
+        run_with(checkout_site, "tests.releases.stored.keys_and_calls", "use", *arguments, cwd=tmp_path)

@@ -23,6 +23,7 @@ RELEASES = [
     "90a8251e",  # 0.6.0
     "1878be91",  # 0.7.0
     "07eb86d2",  # 0.8.0
+    "133b608f",  # 0.9.0
 ]
 """The commit of each release. All tests of this folder run for each of them."""
 

@@ -1,6 +1,7 @@
 """The new stored data of 0.8.0: typed values, held locks, the entries of caches and limiters, and calls on MySQL.
 
 Run `python -m tests.releases.stored.keys_and_calls fill URL CACHE_URL` with a release, then `use` with the checkout.
+Append `--topics` for the new stored data of 0.9.0: topics, moving and sliding windows, and hashed keys.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ DAY = 86_400
 CART = Cart(owner="zäh 🦆", total=Decimal("9.90"))
 CACHED = {"page": {"a": (1, 2)}, "number": 7, "k" * 900: "a hashed key"}
 TWICE = limits.parse("2/day")
+TWICE_A_YEAR = limits.parse("2/year")
 
 metadata = MetaData()
 effects = Table("effects", metadata, Column("id", Integer, primary_key=True), Column("name", String(40)))
@@ -113,8 +115,46 @@ class Shop:
         expect("the order", [name for name in names if len(name) == 1], [*"abc"])
 
 
+class ShopWithTopics(Shop):
+    """The application also has a topic, limiters with moving and sliding windows, and a cache that hashes its keys."""
+
+    def __init__(self, url: str, cache_url: str) -> None:
+        super().__init__(url, cache_url)
+        self.topic = self.kv.topic("room:zäh", Cart, ttl=DAY)
+        self.windows = {
+            "a moving window": limits.strategies.MovingWindowRateLimiter(self.limiter.storage),
+            "a sliding window": limits.strategies.SlidingWindowCounterRateLimiter(self.limiter.storage),
+        }
+        self.logins = QstoreCache(url=cache_url, prefix="session:", hash_keys=True)
+
+    def fill(self) -> None:
+        metadata.create_all(self.engine)
+        self.topic.publish(CART)
+        self.kv.typed(int).put("cursor", self.topic.last_id())
+        with Session(self.engine) as session, session.begin():
+            self.topic.within(session).publish(Cart(owner="second", total=Decimal(2)))
+        for window in self.windows.values():
+            window.hit(TWICE_A_YEAR, "window")
+        self.logins.set("id", {"user": 1}, DAY)
+        super().fill()  # last, because it ends the process
+
+    def use(self) -> None:
+        self.topic.publish(Cart(owner="third", total=Decimal(3)))
+        cursor = self.kv.typed(int).get("cursor") or 0
+        expect("a topic", self.owners_after(0), [CART.owner, "second", "third"])
+        expect("a topic after a stored id", self.owners_after(cursor), ["second", "third"])
+        for name, window in self.windows.items():
+            expect(f"the second hit of {name}", window.hit(TWICE_A_YEAR, "window"), True)
+            expect(f"the third hit of {name}", window.hit(TWICE_A_YEAR, "window"), False)
+        expect("a hashed key", self.logins.get("id"), {"user": 1})
+        super().use()
+
+    def owners_after(self, entry_id: int) -> list[str]:
+        return [entry.value.owner for entry in self.topic.subscribe(after=entry_id, wait=0)]
+
+
 if __name__ == "__main__":
     imported_site()
-    half, url, cache_url = sys.argv[1:]
-    shop = Shop(url, cache_url)
+    half, url, cache_url, *options = sys.argv[1:]
+    shop = ShopWithTopics(url, cache_url) if "--topics" in options else Shop(url, cache_url)
     {"fill": shop.fill, "use": shop.use}[half]()
