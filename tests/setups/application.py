@@ -78,7 +78,7 @@ class Application:
         self.Note: Any = type("Note", (self.base,), {"__tablename__": "notes", **columns})
         columns = {"id": Column(Integer, primary_key=True), "kind": Column(Text), "state": Column(Text)}
         self.Parcel: Any = type("Parcel", (self.base,), {"__tablename__": "parcels", **columns})
-        self.tasks = qstore.Tasks(self.base, ordered_queues=["orders"], **self.tasks_options)
+        self.stores = self.mount()
 
         self.url = self.create_database()
         self.owner = create_engine(self.url, poolclass=NullPool)
@@ -89,6 +89,10 @@ class Application:
         self.sessions = self.create_sessions()
 
     # What set-ups override
+
+    def mount(self):
+        self.tasks = qstore.Tasks(self.base, ordered_queues=["orders"], **self.tasks_options)
+        return self.tasks.stores
 
     def create_database(self):
         if self.database == "sqlite":

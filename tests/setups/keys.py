@@ -1,5 +1,7 @@
 """The part of the tour about typed values and locks."""
 
+import asyncio
+import time
 from decimal import Decimal
 
 from sqlalchemy import select
@@ -8,8 +10,32 @@ from sqlalchemy.orm import Session
 from tests.setups.application import done, entered
 
 
+def keys_in_requests(app):
+    visits = app.stores.localkv(app.engine).typed(int, prefix="visits:")
+    with app.request() as session:
+        done(visits.within(session).put("ada", 1, ttl=3600))
+    with app.session() as session:
+        done(visits.within(session).put("bob", 1))
+        done(session.rollback())
+    done(visits.update("ada", lambda count: count + 1))
+    assert done(visits.get_many(["ada", "bob"])) == {"ada": 2}
+    assert done(app.stores.localkv(app.engine).delete_prefix("visits:")) == 1
+
+
+def lock_that_outlasts_its_ttl(app):
+    ttl = 3.5  # above 3 s, a timer starts the thread that renews the lock, as with the default ttl
+    kv = app.stores.localkv(app.engine)
+    rival = kv.lock("import", wait=0)
+    with entered(kv.lock("import", ttl=ttl)):
+        done((asyncio.sleep if app.is_async else time.sleep)(ttl + 0.1))
+        has_two_owners = done(rival.acquire())
+        assert not has_two_owners
+    with entered(rival):
+        assert rival.is_held
+
+
 def typed_values_and_locks(app):
-    stores = app.tasks.stores
+    stores = app.stores
 
     def totals(bind):
         return stores.localkv(bind).typed(Decimal, prefix="total:")

@@ -6,7 +6,12 @@ from tests.setups.application import Planned, done, entered
 
 
 def news(app, bind):
-    return app.tasks.stores.localkv(bind).topic("news", str)
+    return app.stores.localkv(bind).topic("news", str)
+
+
+def next_entry(app, entries):
+    """Return the next entry of a subscription, or None at its end."""
+    return done(anext(entries, None)) if app.is_async else next(entries, None)
 
 
 def values_after(app, bind, after, *, wait=0, until=None):
@@ -14,7 +19,7 @@ def values_after(app, bind, after, *, wait=0, until=None):
     entries = news(app, bind).subscribe(after=after, wait=wait)
     values = []
     while until not in values:
-        entry = done(anext(entries, None)) if app.is_async else next(entries, None)
+        entry = next_entry(app, entries)
         if entry is None:
             break
         values.append(entry.value)
@@ -44,6 +49,19 @@ def topics_in_requests(app):
     assert values_after(app, app.engine, 0) == published
     with app.session() as session:
         assert values_after(app, session, 0) == published
+
+
+def subscribers_in_requests(app):
+    """After its first entry, the subscriber has read the whole topic, and has to be woken for the next entry."""
+    topic = news(app, app.engine)
+    entries = topic.subscribe(after=done(topic.last_id()), wait=30)
+    for value in ("stored", "awaited"):
+        with app.request() as session:
+            done(topic.within(session).publish(value))
+        entry = next_entry(app, entries)
+        assert entry is not None, f"the subscription has ended without the {value} entry"
+        assert entry.value == value
+    done(entries.aclose() if app.is_async else entries.close())
 
 
 def topics_in_tasks(app):

@@ -1,0 +1,16 @@
+"""The parts of the tour that need no task. To add a part, write a function and add it to `LOCALKV_FEATURES`.
+
+A part uses `app.stores`, and deletes the keys that it has put. The tour through all features also runs these parts.
+"""
+
+from tests.setups.keys import keys_in_requests, lock_that_outlasts_its_ttl
+from tests.setups.topics import subscribers_in_requests, topics_in_requests
+
+LOCALKV_FEATURES = [keys_in_requests, topics_in_requests, subscribers_in_requests]
+
+
+def take_localkv_tour(app):
+    for feature in LOCALKV_FEATURES:
+        feature(app)
+    lock_that_outlasts_its_ttl(app)  # too slow for every set-up
+    app.verify()
