@@ -26,10 +26,13 @@ from qstore.contrib.shared_stores import POOL_SIZE, LazyStore, store_at
 from qstore.errors import EntriesMissed, InvalidInput, InvalidType, UndecodableValue
 from qstore.localkv import AsyncLocalKvRepository, AsyncTopic, LocalKvRepository, Topic, TopicEntry
 from qstore.localkv.topics.layout import LONGEST_NAME
+from qstore.localkv.topics.topic import allow_entry_size
 
 _PREFIX = "socketio:"
 _TTL = 60
 _RETRY_DELAY = 2.0
+_LARGEST_ENTRY = 4 * 1024 * 1024
+"""Socket.IO accepts 1 MB from a client. Base64 and two rounds of JSON make that up to four times as large."""
 
 _log = logging.getLogger("qstore.socketio")
 
@@ -166,7 +169,9 @@ class QstoreManager(PubSubManager):  # type: ignore[misc]  # python-socketio has
 
     def _topic(self) -> Topic[_Emitted]:
         kv = self._store.kv if isinstance(self._store, LazyStore) else self._store
-        return kv.topic(self._topic_name, _Emitted, ttl=_TTL)
+        topic = kv.topic(self._topic_name, _Emitted, ttl=_TTL)
+        allow_entry_size(topic, _LARGEST_ENTRY)
+        return topic
 
     def _publish(self, data: dict[str, Any]) -> None:
         emitted = _Emitted(time.time(), self.json.dumps(data))
@@ -284,7 +289,9 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
                 self._store = await AsyncLocalKvRepository.open(
                     self._target, create=create, durability="normal", pooled=self._pooled
                 )
-            return self._store.topic(self._topic_name, _Emitted, ttl=_TTL)
+            topic = self._store.topic(self._topic_name, _Emitted, ttl=_TTL)
+        allow_entry_size(topic, _LARGEST_ENTRY)
+        return topic
 
     async def _publish(self, data: dict[str, Any]) -> None:
         emitted = _Emitted(time.time(), self.json.dumps(data))

@@ -22,7 +22,15 @@ pytest.importorskip("socketio", reason="the extra test-all contains it")
 
 import socketio
 
-from qstore import AsyncLocalKvRepository, EntriesMissed, FormatError, InvalidInput, InvalidType, LocalKvRepository
+from qstore import (
+    AsyncLocalKvRepository,
+    EntriesMissed,
+    FormatError,
+    InvalidInput,
+    InvalidType,
+    LocalKvRepository,
+    PayloadTooLarge,
+)
 from qstore.contrib import shared_stores
 from qstore.contrib import socketio as managers
 from qstore.contrib.socketio import AsyncQstoreManager, QstoreManager
@@ -180,6 +188,23 @@ def test_a_server_warns_about_expired_and_undecodable_entries_and_goes_on(
     expired, undecodable = warnings_in(caplog)
     assert "have expired" in expired
     assert "does not fit the type" in undecodable
+
+
+def test_the_largest_events_of_a_client_reach_the_other_servers(listening, kv_url, kv, emit):
+    async def emit_text():
+        manager = AsyncQstoreManager(for_any_driver(kv_url), write_only=True)
+        await manager.emit("text", "ü" * 500_000)
+        await manager.close()
+
+    with listening(kv_url) as listener:
+        listener.go()
+        emit("photo", data=bytes(1_000_000))
+        asyncio.run(emit_text())
+        assert [listener.next(), listener.next()] == ["photo", "text"]
+    with pytest.raises(PayloadTooLarge):
+        emit("film", data=bytes(4_000_000))
+    with pytest.raises(PayloadTooLarge):
+        kv.topic("other", str).publish("x" * 2**20)
 
 
 @pytest.fixture
