@@ -5,7 +5,8 @@ The work is proportional to what is written. Its unit is a key, and each 4 KiB o
 
 from __future__ import annotations
 
-from random import SystemRandom
+import os
+from random import Random
 
 UNIT_BYTES = 4096
 
@@ -15,7 +16,11 @@ INTERVAL = 64
 PACE = 4
 """Units that sweeps check for each unit that is written."""
 
-draw = SystemRandom().random
+_random = Random()  # noqa: S311  SystemRandom would release the GIL in each write
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_random.seed)
+
+draw = _random.random
 """Returns a number from 0 to below 1. Neither the application's seed nor a fork makes processes draw the same ones."""
 
 
