@@ -41,8 +41,8 @@ def fill(data: str) -> None:
         queue.receive(1, visibility_timeout=0.001)
     with qstore.LocalKvRepository.open(data, durability="normal") as kv:
         kv.put_many({"text": b"1", "binary": b"\xff"}, ttl=DAY)
-        kv.put("expired", b"2", ttl=0.001)
-    time.sleep(0.01)
+        kv.put("expired", b"2", ttl=0.2)  # with less, a sweep of this write could delete the key
+    time.sleep(0.21)
 
 
 COMMANDS = """\
