@@ -160,11 +160,11 @@ async def open_async(url):
 def fork_with_the_turn(ready, url):
     with LocalKvRepository.open(url) as kv:
         lock = kv.lock("report")
-        turn = lock._polling_turn(threading.Lock(), "main")
+        turn = lock._polling_turn(threading.Lock(), lock._read_schema())
         with turn:
             child = os.fork()
             if child == 0:
-                os._exit(int(lock._polling_turn(threading.Lock(), "main").locked()))
+                os._exit(int(lock._polling_turn(threading.Lock(), lock._read_schema()).locked()))
         return os.waitpid(child, 0)[1]
 
 

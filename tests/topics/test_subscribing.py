@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
-from sqlalchemy import Engine, MetaData, create_engine, event, make_url
+from sqlalchemy import Engine, MetaData, NullPool, create_engine, event, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
@@ -20,7 +20,7 @@ from qstore.backends.postgresql.notifier import FEEDS
 from qstore.localkv.topics import feed, reading
 from qstore.localkv.topics.reading import Page
 from tests.support.conditions import wait_until
-from tests.support.databases import async_url
+from tests.support.databases import async_url, empty_database
 from tests.support.marks import MYSQL, POSTGRESQL
 from tests.support.situations import disposed
 
@@ -96,6 +96,28 @@ def test_a_subscriber_stays_in_the_schema_that_a_checkout_chooses(kv, kv_engine)
         finally:
             with admin.begin() as connection:
                 connection.exec_driver_sql(f"DROP SCHEMA {tenant} {'' if is_mysql else 'CASCADE'}")
+
+
+@pytest.mark.parametrize("kv_url", ["sqlite", POSTGRESQL], indirect=True)
+def test_a_subscriber_stays_in_the_database_that_a_listener_chooses(kv, kv_url, tmp_path):
+    engine = create_engine(kv_url, poolclass=NullPool)
+    own_thread = threading.get_ident()
+
+    @event.listens_for(engine, "do_connect")
+    def choose_tenant(dialect, *_):
+        if threading.get_ident() != own_thread:
+            return None
+        arguments, options = dialect.create_connect_args(north.url)
+        return dialect.connect(*arguments, **options)
+
+    with empty_database(engine.name, tmp_path / "north.sqlite") as north:
+        LocalKvRepository.open(north.url).close()
+        topic = LocalKvRepository(engine).topic("room", str)
+        entries = topic.subscribe(after=0, wait=50)
+        for _ in range(2):  # for the second entry, the subscriber waits
+            kv.topic("room", str).publish("foreign")
+            topic.publish("own")
+            assert next(entries).value == "own"
 
 
 def test_a_quiet_topic_is_still_polled(kv, monkeypatch):

@@ -21,11 +21,11 @@ class TopicOperations(NamedTuple):
     append: Callable[[Transaction, bool, str, list[bytes], int], None]
     """Takes `is_v2`, the name of a topic, the values of its new entries, and their ttl in milliseconds."""
     current_schema: Callable[[Transaction], str]
-    """Returns the schema that the connection uses for the table, if the mount names none."""
+    """Returns where the connection finds the table. An application can choose that for each tenant."""
 
 
 OPERATIONS = {
-    "sqlite": TopicOperations(sqlite_keys, sqlite.append, lambda _: "main"),
+    "sqlite": TopicOperations(sqlite_keys, sqlite.append, sqlite.current_schema),
     "postgresql": TopicOperations(postgresql_keys, postgresql.append, postgresql.current_schema),
     **dict.fromkeys(MYSQL, TopicOperations(mysql_keys, mysql.append, mysql.current_schema)),
 }

@@ -34,13 +34,14 @@ APPEND = variants(f"""
     SELECT {FEEDS.notify_in_write} FROM head""")
 
 SCHEMA = Statement("""
-    SELECT (SELECT CAST(CAST(relnamespace AS regnamespace) AS text) FROM pg_class WHERE oid = to_regclass('{kv}'))""")
+    SELECT current_database(),
+           (SELECT CAST(CAST(relnamespace AS regnamespace) AS text) FROM pg_class WHERE oid = to_regclass('{kv}'))""")
 
 
 def current_schema(tx: Transaction) -> str:
-    """Return the schema in which the `search_path` finds the table."""
-    [(schema,)] = tx.rows(SCHEMA)
-    return str(schema)
+    """Return the database, and the schema in which the `search_path` finds the table."""
+    [(database, schema)] = tx.rows(SCHEMA)
+    return f"{database}.{schema}"
 
 
 def append(tx: Transaction, is_v2: bool, topic: str, values: list[bytes], ttl: int) -> None:

@@ -3,9 +3,18 @@
 from __future__ import annotations
 
 from qstore.backends.database.transaction import Transaction
+from qstore.backends.sql import Statement
 from qstore.common.clock import milliseconds
 from qstore.localkv import sqlite
 from qstore.localkv.topics.layout import head_key, rows_to_append
+
+FILE = Statement("SELECT hex(file) FROM pragma_database_list WHERE name = 'main'")  # a path need not be UTF-8
+
+
+def current_schema(tx: Transaction) -> str:
+    """Return a text that identifies the file of the connection."""
+    [(file,)] = tx.rows(FILE)
+    return str(file)
 
 
 def append(tx: Transaction, is_v2: bool, topic: str, values: list[bytes], ttl: int) -> None:
