@@ -4,9 +4,9 @@ A part uses `app.stores`, and deletes the keys that it has put. The tour through
 """
 
 from tests.setups.keys import keys_in_requests, lock_that_outlasts_its_ttl
-from tests.setups.topics import subscribers_in_requests, topics_in_requests
+from tests.setups.topics import keep_alives_in_requests, subscribers_in_requests, topics_in_requests
 
-LOCALKV_FEATURES = [keys_in_requests, topics_in_requests, subscribers_in_requests]
+LOCALKV_FEATURES = [keys_in_requests, topics_in_requests, subscribers_in_requests, keep_alives_in_requests]
 
 
 def take_localkv_tour(app):

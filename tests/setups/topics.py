@@ -64,6 +64,16 @@ def subscribers_in_requests(app):
     done(entries.aclose() if app.is_async else entries.close())
 
 
+def keep_alives_in_requests(app):
+    topic = news(app, app.engine)
+    entries = topic.subscribe(after=done(topic.last_id()), keep_alive=0.01)
+    assert next_entry(app, entries) is None
+    done(topic.publish("after a keep-alive"))
+    items = (next_entry(app, entries) for _ in range(3000))
+    assert next(filter(None, items)).value == "after a keep-alive"
+    done(entries.aclose() if app.is_async else entries.close())
+
+
 def topics_in_tasks(app):
     def fail_once(session: Session, what: str) -> None:
         publish(app, session, what)

@@ -59,6 +59,8 @@ def test_topics(tmp_path: Path) -> None:
             topic = kv.topic("mails", Mail)
             async for entry in topic.subscribe(after=0, wait=0):
                 assert assert_type(entry.value, Mail) == Mail()
+            async for item in topic.subscribe(after=0, wait=0, keep_alive=15):
+                assert assert_type(item, TopicEntry[Mail] | None) is not None
             with pytest.raises(InvalidInput):
                 await topic.publish("text")  # type: ignore[arg-type]  # the wrong type is under test
 
@@ -66,6 +68,7 @@ def test_topics(tmp_path: Path) -> None:
         topic = kv.topic("mails", Mail)
         topic.publish(Mail())
         assert assert_type(next(topic.subscribe(after=0)), TopicEntry[Mail]).id == topic.last_id()
+        assert assert_type(next(topic.subscribe(after=0, keep_alive=15)), TopicEntry[Mail] | None) is not None
         with pytest.raises(InvalidInput):
             topic.publish("text")  # type: ignore[arg-type]  # the wrong type is under test
     asyncio.run(read())

@@ -35,6 +35,9 @@ class Feed(Protocol):
     def has_readers(self) -> bool:
         """Whether any reader waits."""
 
+    def note_hint(self, hint: str) -> bool:
+        """Include the readers that the payload of a notification names in the next poll. Returns whether any waits."""
+
     def poll(self, read: Read) -> FeedPoll:
         """Read for the readers, and wake those for which there is a result."""
 
@@ -51,7 +54,8 @@ class Feeds:
     def __init__(self) -> None:
         self._feeds: dict[object, Feed] = {}
         self._is_failing = False
-        self.has_new_readers = False
+        self.is_due = False
+        """Whether a reader is new or was named in a notification, so that it needs a poll at once."""
         self.polled_at = -math.inf
 
     def of(self, key: object, create: Callable[[], F]) -> F:
@@ -64,9 +68,16 @@ class Feeds:
         """Whether a reader waits in any feed."""
         return bool(self._feeds) and bool(self._with_readers())
 
+    def note_hint(self, hint: str) -> None:
+        """Pass on the payload of a notification. Most are for the readers of other processes."""
+        for feed in self._with_readers():
+            has_reader = feed.note_hint(hint)
+            if has_reader:
+                self.is_due = True
+
     def poll(self, read: Read) -> FeedPoll:
         """Poll each feed that has readers."""
-        self.has_new_readers = False
+        self.is_due = False
         polls = [feed.poll(read) for feed in self._with_readers()]
         self.polled_at = time.monotonic()
         self._is_failing = False

@@ -10,7 +10,8 @@ without the lock. Other operations that make messages available notify in a stat
 A notification is only a hint to poll for messages. A process that was notified polls again within 0.2 s, and so finds
 the messages that had no notification of their own. If no process listens, no notifications are sent.
 
-Queues and feeds have a channel each, with its own locks and intervals, so that neither makes the other poll.
+Queues and feeds have a channel each, with its own locks and intervals, so that neither makes the other poll. The
+notification of a feed can have a payload, which says which readers to poll first.
 """
 
 from __future__ import annotations
@@ -42,9 +43,12 @@ Statements that commit by themselves use a separate lock, so that a long transac
 
 
 class Channel:
-    """A channel of LISTEN and NOTIFY, with its SQL. It uses three advisory locks, from the number `first_lock` on."""
+    """A channel of LISTEN and NOTIFY, with its SQL. It uses three advisory locks, from the number `first_lock` on.
 
-    def __init__(self, name: str, first_lock: int) -> None:
+    `payload`: the SQL for the payload of `notify_in_write`.
+    """
+
+    def __init__(self, name: str, first_lock: int, payload: str = "''") -> None:
         self.name = name
         self.hold_lock = f"SELECT pg_advisory_lock_shared(1903391333, {first_lock})"
         """A process that listens holds this shared lock, which other processes can see."""
@@ -56,7 +60,7 @@ class Channel:
         self.notify = f"SELECT pg_notify('{name}', '')"
         self.notify_and_commit = f"SELECT set_config('synchronous_commit', 'off', true), pg_notify('{name}', '')"
         """This commit need not wait for the disk: if the server crashes, the listeners poll anyway."""
-        self.notify_in_write = f"""({self.notify} WHERE CASE CAST(:notify AS text)
+        self.notify_in_write = f"""(SELECT pg_notify('{name}', {payload}) WHERE CASE CAST(:notify AS text)
       WHEN 'in turn of transactions' THEN pg_try_advisory_xact_lock(1903391333, {first_lock + 1})
       WHEN 'in turn of statements' THEN pg_try_advisory_xact_lock(1903391333, {first_lock + 2})
       WHEN 'always' THEN true END) IS NULL"""
@@ -65,7 +69,7 @@ class Channel:
 
 
 QUEUES = Channel("qstore", 0)
-FEEDS = Channel("qstore_topics", 3)
+FEEDS = Channel("qstore_topics", 3, "CAST(:hint AS text)")
 
 NOTIFY_IN_SEND = QUEUES.notify_in_write
 

@@ -9,15 +9,20 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
+from weakref import WeakValueDictionary
 
 from qstore.backends.database.database import Database
 from qstore.backends.database.feeds import FeedPoll, Read
 from qstore.backends.database.transaction import StoreContext
 from qstore.localkv.topics.databases import OPERATIONS, TopicOperations
+from qstore.localkv.topics.layout import hint_of
 from qstore.localkv.topics.reading import Page, Position, poll_pages
 
 ACTIVE_FOR = 2.0
-"""Seconds after its start for which a watch is part of every poll. Each entry starts a new watch."""
+"""Seconds for which a watch is part of every poll, if the watcher has just delivered an entry to its subscriber."""
+
+FEW_TOPICS = 100
+"""Up to so many topics, the watch of each new subscriber is active too."""
 
 PAUSE_PER_TOPIC = 0.0002
 """Seconds between two polls of all topics, for each of them. This bounds the load of quiet topics."""
@@ -55,7 +60,10 @@ class Watch:
 
 
 class TopicFeed:
-    """The `Feed` of a localkv. Only subscribers add and remove watches, so this needs no lock."""
+    """The `Feed` of a localkv. Most polls cost the same with any number of quiet topics.
+
+    Subscribers and the watcher change the sets without a lock, so each loop runs over a copy.
+    """
 
     def __init__(self, context: StoreContext, operations: TopicOperations, schema: str | None) -> None:
         self._context = context
@@ -63,36 +71,75 @@ class TopicFeed:
         self._schema = schema
         self._schema_of_watcher: str | None = None
         self.watches: dict[object, Watch] = {}
+        """By the key under which subscribers share a watch. Only they change this."""
+        self._by_hint = WeakValueDictionary[str, set[Watch]]()
+        """The watches of each topic. Its subscribers keep the set alive."""
+        self._waiting: set[Watch] = set()
+        self._active: set[Watch] = set()
+        self._due: set[Watch] = set()
+        """The watches that are new, or whose topic was announced, since the last poll."""
         self._full_poll_at = -math.inf
 
     @property
     def has_readers(self) -> bool:
         """Whether any subscriber waits."""
-        return bool(self.watches)
+        return bool(self._waiting)
+
+    @contextmanager
+    def watching(self, position: Position, loop: Loop, *, is_active: bool) -> Iterator[Watch]:
+        """Add a subscriber during a block."""
+        key = object() if loop is None else (loop, position.topic, position.after)
+        of_topic = self._by_hint.setdefault(hint_of(position.topic), set())
+        watch = self.watches.get(key)
+        if watch is None or watch.is_done:
+            watch = Watch(position, loop)
+        watch.subscribers += 1
+        try:
+            if watch.subscribers == 1:
+                self.watches[key] = watch
+                of_topic.add(watch)
+                self._waiting.add(watch)
+                self._due.add(watch)
+            if is_active or len(self._by_hint) <= FEW_TOPICS:
+                self._active.add(watch)
+            yield watch
+        finally:
+            watch.subscribers -= 1
+            if not watch.subscribers:
+                for watches in of_topic, self._waiting, self._active, self._due:
+                    watches.discard(watch)
+                if self.watches.get(key) is watch:
+                    del self.watches[key]
+
+    def note_hint(self, hint: str) -> bool:
+        """Add a topic to the next poll. Returns whether it has subscribers here."""
+        watches = self._by_hint.get(hint, ())
+        self._due.update(watches)
+        return bool(watches)
 
     def poll(self, read: Read) -> FeedPoll:
-        """Read for the active watches, and from time to time for all."""
+        """Read for the due and the active watches, and from time to time for all."""
         if self._schema_of_watcher is None:
             self._schema_of_watcher = read(self._context, self._operations.current_schema)
         if self._schema_of_watcher != self._schema:
             return self._pace_own_reads()
         now = time.monotonic()
-        watches = self._waiting()
-        active = [watch for watch in watches if now < watch.started_at + ACTIVE_FOR]
+        urgent = self._take_urgent(now)
+        watches = urgent
         next_in = math.inf
         if now >= self._full_poll_at:
-            self._full_poll_at = now + PAUSE_PER_TOPIC * len({watch.position.topic for watch in watches})
-        elif len(active) < len(watches):
-            watches = active
+            self._full_poll_at = now + PAUSE_PER_TOPIC * len(self._by_hint)
+            watches = self._waiting.copy()
+        elif not self._waiting <= urgent:
             next_in = self._full_poll_at - now
         if not watches:
             return FeedPoll(has_delivered=False, next_in=next_in)
-        pages = read(self._context, poll_pages, self._operations.keys, _positions(watches), _positions(active))
+        pages = read(self._context, poll_pages, self._operations.keys, _positions(watches), _positions(urgent))
         has_delivered = False
         for watch in watches:
             page: Page | None = pages.get(watch.position)
             if page is not None and page.has_news:
-                watch.finish(page)
+                self._finish(watch, page)
                 has_delivered = True
             elif page is not None:
                 watch.position = page.position
@@ -100,25 +147,35 @@ class TopicFeed:
 
     def wake_all(self, *, has_failed: bool) -> None:
         """Wake all subscribers without a page."""
-        for watch in self._waiting():
-            watch.finish(None, must_read=has_failed)
+        for watch in self._waiting.copy():
+            self._finish(watch, None, must_read=has_failed)
+
+    def _take_urgent(self, now: float) -> set[Watch]:
+        """Return the due and the active watches."""
+        due = self._due.copy()
+        self._due -= due
+        self._active -= {watch for watch in self._active.copy() if now >= watch.started_at + ACTIVE_FOR}
+        return (due | self._active) & self._waiting
 
     def _pace_own_reads(self) -> FeedPoll:
         """Let the subscribers poll, because the watcher would read the entries of another schema.
 
         An application can choose the `search_path` or the database of a tenant at each checkout.
         """
-        for watch in self._waiting():
+        for watch in self._waiting.copy():
             if time.monotonic() >= watch.started_at + OWN_READ_INTERVAL:
-                watch.finish(None, must_read=True)
+                self._finish(watch, None, must_read=True)
         return FeedPoll(has_delivered=False, next_in=OWN_READ_INTERVAL)
 
-    def _waiting(self) -> list[Watch]:
-        return [watch for watch in self.watches.copy().values() if not watch.is_done]
+    def _finish(self, watch: Watch, page: Page | None, *, must_read: bool = False) -> None:
+        self._waiting.discard(watch)  # its subscriber can be busy with a keep-alive for long
+        watch.finish(page, must_read=must_read)
 
 
 @contextmanager
-def watching(database: Database, position: Position, schema: str | None, loop: Loop) -> Iterator[Watch]:
+def watching(
+    database: Database, position: Position, schema: str | None, loop: Loop, *, is_active: bool
+) -> Iterator[Watch]:
     """Let the watcher look for the page after a position during a block.
 
     `schema`: that of the subscriber, or None if an outage has kept it from asking. `loop`: that of an async subscriber.
@@ -128,22 +185,11 @@ def watching(database: Database, position: Position, schema: str | None, loop: L
     feed = watcher.feeds.of(
         (context.names, id(context.clock), schema), lambda: TopicFeed(context, OPERATIONS[database.dialect], schema)
     )
-    key = object() if loop is None else (loop, position.topic, position.after)
-    watch = feed.watches.get(key)
-    is_new = watch is None or watch.is_done
-    if watch is None or is_new:
-        watch = Watch(position, loop)
-    watch.subscribers += 1
-    try:
-        if is_new:
-            feed.watches[key] = watch
+    with feed.watching(position, loop, is_active=is_active) as watch:
+        if watch.subscribers == 1:
             watcher.note_new_reader()
         yield watch
-    finally:
-        watch.subscribers -= 1
-        if not watch.subscribers and feed.watches.get(key) is watch:
-            del feed.watches[key]
 
 
-def _positions(watches: list[Watch]) -> set[Position]:
+def _positions(watches: set[Watch]) -> set[Position]:
     return {watch.position for watch in watches}

@@ -11,6 +11,7 @@ Times are milliseconds.
 from __future__ import annotations
 
 from typing import NamedTuple
+from zlib import crc32
 
 from qstore.localkv.arguments import OWN_PREFIX
 
@@ -41,6 +42,11 @@ def entry_prefix(topic: str) -> str:
 def entry_key(topic: str, id: int) -> str:
     """Return the key of an entry."""
     return f"{entry_prefix(topic)}{id}"
+
+
+def hint_of(topic: str) -> str:
+    """Return the payload of a topic's notifications. It is a hash, because any user of the database can listen."""
+    return str(crc32(topic.encode()))
 
 
 def series_start(id: int) -> int:

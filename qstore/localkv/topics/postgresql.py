@@ -8,7 +8,7 @@ from qstore.backends.sql import SERVER_MILLISECONDS as NOW
 from qstore.backends.sql import Statement
 from qstore.localkv.interface import OtherFormat, variants
 from qstore.localkv.postgresql import MAY_WRITE, NEW_VERSION, sweep_if_due
-from qstore.localkv.topics.layout import DAY, SERIES, entry_prefix, head_key
+from qstore.localkv.topics.layout import DAY, SERIES, entry_prefix, head_key, hint_of
 
 # `layout.rows_to_append` explains the head. On the other format, the statement writes and returns no row.
 APPEND = variants(f"""
@@ -48,7 +48,7 @@ def append(tx: Transaction, is_v2: bool, topic: str, values: list[bytes], ttl: i
     """Add entries to a topic."""
     head = head_key(topic)
     binds = {"head": head, "prefix": entry_prefix(topic), "values": values, "count": len(values), "ttl": ttl}
-    written = tx.rows(APPEND[is_v2], **binds, notify=tx.notify_in_send())
+    written = tx.rows(APPEND[is_v2], **binds, hint=hint_of(topic), notify=tx.notify_in_send())
     if not written:
         raise OtherFormat
     sweep_if_due(tx, sum(map(len, values)), len(values))

@@ -6,7 +6,7 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Generic, TypeVar, cast
 
 from qstore.backends.database.database import LONGEST_SLEEP, ClosedDatabase, Database
@@ -14,7 +14,7 @@ from qstore.backends.database.errors import ERRORS, is_disconnect
 from qstore.backends.database.transaction import Transaction
 from qstore.errors import EntriesMissed, InvalidInput, StoreBusy
 from qstore.localkv.topics.databases import OPERATIONS
-from qstore.localkv.topics.feed import Watch, watching
+from qstore.localkv.topics.feed import Loop, Watch, watching
 from qstore.localkv.topics.reading import Page, Position, read_pages
 
 E = TypeVar("E")
@@ -27,7 +27,13 @@ class Subscription(Generic[E]):
     """The state of one `subscribe`. Iterate over it with `for`, or on an async database with `async for`."""
 
     def __init__(
-        self, database_of: Callable[[], Database], position: Position, wait: float, decode: Callable[[int, bytes], E]
+        self,
+        database_of: Callable[[], Database],
+        position: Position,
+        decode: Callable[[int, bytes], E],
+        *,
+        wait: float,
+        keep_alive: float,
     ) -> None:
         self._database_of = database_of
         self._database = database_of()
@@ -40,23 +46,42 @@ class Subscription(Generic[E]):
         self._position = position
         self._wait = wait
         self._decode = decode
+        self._keep_alive = keep_alive
         self._ends = math.inf
+        self._keep_alive_at = math.inf
+        self._is_active = False
+        """Whether the watcher has delivered the last page, so that more entries are likely."""
         self._reads_by_itself = True
         self._schema: str | None = None
         """Where this subscriber's connections find the store. The first read asks, if the subscriber may wait."""
 
-    def __iter__(self) -> Iterator[E]:
-        self._ends = time.monotonic() + self._wait
+    def __iter__(self) -> Iterator[E | None]:
+        self._restart_timers()
         while True:
-            page = self._read() if self._reads_by_itself else self._wait_for_page()
+            if self._reads_by_itself:
+                page = self._read()
+            else:
+                with self._watching(None) as watch:
+                    for seconds in self._sleeps(watch):
+                        watch.woken.wait(min(seconds, LONGEST_SLEEP))
+                        yield from self._keep_alive_if_due(watch)
+                page = self._page_of(watch)
             yield from self._entries_of(page)
             if self._is_over:
                 return
 
-    async def __aiter__(self) -> AsyncIterator[E]:
-        self._ends = time.monotonic() + self._wait
+    async def __aiter__(self) -> AsyncIterator[E | None]:
+        self._restart_timers()
         while True:
-            page = await (self._read_async() if self._reads_by_itself else self._wait_for_page_async())
+            if self._reads_by_itself:
+                page = await self._read_async()
+            else:
+                with self._watching(asyncio.get_running_loop()) as watch:
+                    for seconds in self._sleeps(watch):
+                        await _wait_at_most(watch.woken, seconds)
+                        for keep_alive in self._keep_alive_if_due(watch):
+                            yield keep_alive
+                page = self._page_of(watch)
             for entry in self._entries_of(page):
                 yield entry
             if self._is_over:
@@ -72,19 +97,9 @@ class Subscription(Generic[E]):
             return self._own_page(await cast("Awaitable[dict[Position, Page]]", self._start_read()))
         return None
 
-    def _wait_for_page(self) -> Page | None:
-        with watching(self._database, self._position, self._schema, None) as watch:
-            for seconds in self._sleeps(watch):
-                watch.woken.wait(min(seconds, LONGEST_SLEEP))
-        return self._page_of(watch)
-
-    async def _wait_for_page_async(self) -> Page | None:
-        with watching(self._database, self._position, self._schema, asyncio.get_running_loop()) as watch:
-            for seconds in self._sleeps(watch):
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(seconds):
-                        await watch.woken.wait()
-        return self._page_of(watch)
+    def _watching(self, loop: Loop) -> AbstractContextManager[Watch]:
+        """The watch lasts through the keep-alives, so that these cost no statement."""
+        return watching(self._database, self._position, self._schema, loop, is_active=self._is_active)
 
     def _start_read(self) -> dict[Position, Page]:
         return self._database.read(self._read_in)
@@ -115,11 +130,19 @@ class Subscription(Generic[E]):
     def _sleeps(self, watch: Watch) -> Iterator[float]:
         """Yield the seconds of each sleep until the watch or the subscription ends."""
         while not watch.is_done and not self._is_over:
-            yield min(self._ends - time.monotonic(), SILENCE)
+            left = min(self._ends, self._keep_alive_at) - time.monotonic()
+            yield left if left < 2 * SILENCE else SILENCE  # the usual keep-alive of 15 s then needs one wake-up
             if not watch.is_done:
                 self._database.watcher_for_feeds().end_silent_read(time.monotonic() - SILENCE)
 
+    def _keep_alive_if_due(self, watch: Watch) -> Iterator[None]:
+        is_silent = watch.page is None and time.monotonic() >= self._keep_alive_at
+        if is_silent and not self._is_over:
+            yield None
+            self._keep_alive_at = time.monotonic() + self._keep_alive
+
     def _page_of(self, watch: Watch) -> Page | None:
+        self._is_active = watch.page is not None
         self._reads_by_itself = watch.must_read
         return watch.page
 
@@ -132,10 +155,21 @@ class Subscription(Generic[E]):
         for id, value in page.entries:
             yield self._decode(id, value)
         if page.entries:
-            self._ends = time.monotonic() + self._wait
+            self._restart_timers()
+
+    def _restart_timers(self) -> None:
+        now = time.monotonic()
+        self._ends = now + self._wait
+        self._keep_alive_at = now + self._keep_alive
 
     @property
     def _is_over(self) -> bool:
         if isinstance(self._database_of(), ClosedDatabase):
             return True
         return not self._reads_by_itself and time.monotonic() >= self._ends
+
+
+async def _wait_at_most(event: asyncio.Event, seconds: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import Generic, TypeVar, overload
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -114,7 +114,17 @@ class Topic(Generic[T]):
         database = self._database_of()
         return database.read(_last_id, OPERATIONS[database.dialect].keys, self._settings.name)
 
-    def subscribe(self, *, after: int, wait: Seconds | None = None) -> Iterator[TopicEntry[T]]:
+    @overload
+    def subscribe(
+        self, *, after: int, wait: Seconds | None = None, keep_alive: None = None
+    ) -> Iterator[TopicEntry[T]]: ...
+    @overload
+    def subscribe(
+        self, *, after: int, wait: Seconds | None = None, keep_alive: Seconds
+    ) -> Iterator[TopicEntry[T] | None]: ...
+    def subscribe(
+        self, *, after: int, wait: Seconds | None = None, keep_alive: Seconds | None = None
+    ) -> Iterator[TopicEntry[T] | None]:
         """Iterate over the entries after an id, and wait for new ones.
 
         A subscriber holds no connection, and goes on after an outage. It ends if the repository is closed.
@@ -123,12 +133,13 @@ class Topic(Generic[T]):
             after: The id of the last entry that you know, or 0 to begin with the first entry of the topic.
             wait: End after so many seconds without an entry. With 0, end at the last entry, and with None never. In
                 your own transaction, pass 0.
+            keep_alive: Yield None after so many seconds without a yield, and go on waiting. None does not reset `wait`.
 
         Raises:
             EntriesMissed: Entries after this id have expired, or the id is unknown.
             UndecodableValue: An entry does not fit the type. To skip it, subscribe after the `id` of the error.
         """
-        return iter(_subscription(self._database_of, self._settings, after, wait))
+        return iter(_subscription(self._database_of, self._settings, after, wait, keep_alive))
 
 
 class AsyncTopic(Generic[T]):
@@ -147,9 +158,19 @@ class AsyncTopic(Generic[T]):
     publish = awaited(Topic[T].publish)
     last_id = awaited(Topic[T].last_id)
 
-    def subscribe(self, *, after: int, wait: Seconds | None = None) -> AsyncIterator[TopicEntry[T]]:
+    @overload
+    def subscribe(
+        self, *, after: int, wait: Seconds | None = None, keep_alive: None = None
+    ) -> AsyncIterator[TopicEntry[T]]: ...
+    @overload
+    def subscribe(
+        self, *, after: int, wait: Seconds | None = None, keep_alive: Seconds
+    ) -> AsyncIterator[TopicEntry[T] | None]: ...
+    def subscribe(
+        self, *, after: int, wait: Seconds | None = None, keep_alive: Seconds | None = None
+    ) -> AsyncIterator[TopicEntry[T] | None]:
         """As `Topic.subscribe`, for `async for`."""
-        return aiter(_subscription(self._database_of, self._settings, after, wait))
+        return aiter(_subscription(self._database_of, self._settings, after, wait, keep_alive))
 
 
 def allow_entry_size(topic: Topic[T] | AsyncTopic[T], size: int) -> None:
@@ -162,7 +183,17 @@ def _last_id(tx: Transaction, keys: LocalKvOperations, topic: str) -> int:
 
 
 def _subscription(
-    database_of: Callable[[], Database], settings: TopicSettings[T], after: int, wait: Seconds | None
+    database_of: Callable[[], Database],
+    settings: TopicSettings[T],
+    after: int,
+    wait: Seconds | None,
+    keep_alive: Seconds | None,
 ) -> Subscription[TopicEntry[T]]:
     position = Position(settings.name, check_int("after", after, at_least=0))
-    return Subscription(database_of, position, math.inf if wait is None else seconds("wait", wait), settings.decode)
+    return Subscription(
+        database_of,
+        position,
+        settings.decode,
+        wait=math.inf if wait is None else seconds("wait", wait),
+        keep_alive=math.inf if keep_alive is None else seconds("keep_alive", keep_alive, above_zero=True),
+    )
