@@ -24,15 +24,19 @@ BLOCKS = blocks_of(DOCS / "topics.md")
 COMMANDS = [line for block in BLOCKS if block.language == "sh" for line in block.code.splitlines()]
 
 
-@contextmanager
-def servers(program, directory):
-    """Save the files of the guide, and run its commands for a server program. Yields the ports."""
-    pytest.importorskip(program, reason="the extra test-all contains it")
+def save_files(directory):
     for block in BLOCKS:
         if block.title:
             (directory / block.title).write_text(block.code, encoding="utf-8")
     create_tables = shlex.split(COMMANDS[0])
     assert run(*create_tables[1:], cwd=directory).returncode == 0
+
+
+@contextmanager
+def servers(program, directory):
+    """Save the files of the guide, and run its commands for a server program. Yields the ports."""
+    pytest.importorskip(program, reason="the extra test-all contains it")
+    save_files(directory)
     with ExitStack() as stack:
         commands = [command for command in COMMANDS if command.startswith(program)]
         yield [stack.enter_context(server(command, directory)) for command in commands]
@@ -84,6 +88,7 @@ def test_the_chat_with_server_sent_events_resumes_on_the_other_server(tmp_path):
         assert state["messages"] == [{"id": 1, "text": "one"}]
         path = f"/events?after={state['after']}"
         with response_to(second, "GET", path) as stream:
+            assert stream.headers["X-Accel-Buffering"] == "no"
             say("two\n\nlines")
             event = next_event(stream)
         assert json.loads(event["data"]) == {"id": 2, "text": "two\n\nlines"}
@@ -91,6 +96,22 @@ def test_the_chat_with_server_sent_events_resumes_on_the_other_server(tmp_path):
         with response_to(first, "GET", path, **{"Last-Event-ID": event["id"].strip()}) as stream:
             assert json.loads(next_event(stream)["data"])["text"] == "three"
         with response_to(first, "GET", "/events?after=17") as stream:
+            assert next_event(stream)["event"].strip() == "reload"
+
+
+def test_flask_sends_keep_alives_between_the_events(tmp_path):
+    pytest.importorskip("gunicorn", reason="the extra test-all contains it")
+    save_files(tmp_path)
+    module = tmp_path / "sse_news.py"
+    module.write_text(module.read_text().replace("keep_alive=15", "keep_alive=0.05"))
+    publish = "import chat; chat.kv.topic('news', str).publish('Hello')"
+    assert run("-c", publish, cwd=tmp_path).returncode == 0
+    with server("gunicorn sse_news:app --bind 127.0.0.1 --threads 4", tmp_path) as port:
+        with response_to(port, "GET", "/events/0") as stream:
+            _, event, comment = (next_event(stream) for _ in range(3))
+        assert (json.loads(event["data"]), comment) == ("Hello", {"": " keep-alive"})
+        with response_to(port, "GET", "/events/0", **{"Last-Event-ID": "17"}) as stream:
+            next_event(stream)
             assert next_event(stream)["event"].strip() == "reload"
 
 

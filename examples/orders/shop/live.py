@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Annotated
 
 from fastapi import APIRouter, Header, Query
-from fastapi.responses import FileResponse, StreamingResponse
+from fastapi.responses import FileResponse
+from fastapi.sse import EventSourceResponse, ServerSentEvent
 from pydantic import BaseModel
 from sqlalchemy import select
 
@@ -45,20 +46,13 @@ async def show_state() -> State:
         return State(after=after, orders=[OrderShown.of(order) for order in orders])
 
 
-@router.get("/events")
+@router.get("/events", response_class=EventSourceResponse)
 async def stream_events(
     after: Annotated[int, Query(ge=0)], last_event_id: Annotated[int | None, Header(ge=0)] = None
-) -> StreamingResponse:
+) -> AsyncIterator[ServerSentEvent]:
     """Send the orders that are charged after an id. A browser that reconnects names the last id that it has got."""
-    return StreamingResponse(_events(last_event_id or after), media_type="text/event-stream")
-
-
-async def _events(after: int) -> AsyncIterator[str]:
     try:
-        while True:
-            async for entry in charged_orders.subscribe(after=after, wait=15):
-                yield f"id: {entry.id}\ndata: {entry.value.model_dump_json()}\n\n"
-                after = entry.id
-            yield ": keep-alive\n\n"  # proxies close a silent connection
+        async for entry in charged_orders.subscribe(after=last_event_id or after):
+            yield ServerSentEvent(id=str(entry.id), data=entry.value)
     except EntriesMissed:
-        yield "event: reload\ndata:\n\n"
+        yield ServerSentEvent(event="reload", data="missed")
