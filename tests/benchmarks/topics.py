@@ -6,7 +6,7 @@ import random
 import shutil
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from importlib import import_module
 from pathlib import Path
 from statistics import median
@@ -22,7 +22,8 @@ from tests.support import mysql, postgres
 from tests.support.databases import async_url
 from tests.support.situations import disposed
 
-NAMES = [f"room{number}" for number in range(1000)]
+NAMES = [f"room{number}" for number in range(5000)]
+KEEP_ALIVE = 15
 RATE = 20
 """Entries a second."""
 
@@ -35,20 +36,29 @@ class Topics:
 
     def __init__(self, stack, url):
         self.url = url
-        self._kv = LocalKvRepository(stack.enter_context(disposed(create_engine(url))))
+        self._engine = stack.enter_context(disposed(create_engine(url)))
+        self._kv = LocalKvRepository(self._engine)
 
     def publish(self, name, value):
         self._kv.topic(name, str).publish(value)
+
+    def fill(self, names):
+        """Give each topic an entry."""
+        with self._engine.begin() as connection:
+            for name in names:
+                self._kv.within(connection).topic(name, str).publish("0")
 
     @staticmethod
     async def listen(url, names, receive):
         kv = AsyncLocalKvRepository(create_async_engine(async_url(make_url(url))))
 
-        async def follow(topic):
-            async for entry in topic.subscribe(after=await topic.last_id()):
-                receive(entry.value)
+        async def page(name):
+            topic = kv.topic(name, str)
+            async for entry in topic.subscribe(after=await topic.last_id(), keep_alive=KEEP_ALIVE):
+                if entry is not None:
+                    receive(entry.value)
 
-        await asyncio.gather(*(follow(kv.topic(name, str)) for name in names))
+        await _open_pages(page, names)
 
 
 class Notify:
@@ -67,30 +77,48 @@ class Notify:
         async with create_async_engine(make_url(url).set(drivername="postgresql+asyncpg")).connect() as connection:
             driver = (await connection.get_raw_connection()).driver_connection
             assert driver is not None
+            inboxes = {name: asyncio.Queue() for name in names}
             for name in names:
-                await driver.add_listener(name, lambda *arguments: receive(arguments[-1]))
-            await asyncio.Future()
+                await driver.add_listener(name, lambda _, __, channel, value: inboxes[channel].put_nowait(value))
+            await _open_pages(lambda name: _read_inbox(inboxes[name], receive), names)
 
 
-class Streams:
-    """Redis Streams, which a subscriber can also resume. They are only in memory here."""
+class PubSub:
+    """The channels of Redis, which store nothing."""
 
     def __init__(self, stack, socket):
         self.url = f"unix://{socket}"
         self._client = start_redis(stack, socket)
 
     def publish(self, name, value):
-        self._client.xadd(name, {"value": value}, maxlen=1000)
+        self._client.publish(name, value)
 
     @staticmethod
     async def listen(url, names, receive):
         client = import_module("redis.asyncio").from_url(url, decode_responses=True, socket_timeout=None, protocol=2)
-        positions = dict.fromkeys(names, f"{time.time() * 1000:.0f}-0")
-        while True:
-            for name, entries in await client.xread(positions, block=0):
-                for id, fields in entries:
-                    positions[name] = id
-                    receive(fields["value"])
+        inboxes = {name: asyncio.Queue() for name in names}
+        channels = client.pubsub(ignore_subscribe_messages=True)
+        await channels.subscribe(*names)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(_open_pages(lambda name: _read_inbox(inboxes[name], receive), names))
+            async for message in channels.listen():
+                inboxes[message["channel"]].put_nowait(message["data"])
+
+
+async def _open_pages(page, names):
+    """Start the pages within one interval, so that their keep-alives are spread."""
+
+    async def open_later(number, name):
+        await asyncio.sleep(KEEP_ALIVE * number / len(names))
+        await page(name)
+
+    await asyncio.gather(*(open_later(number, name) for number, name in enumerate(names)))
+
+
+async def _read_inbox(inbox, receive):
+    while True:
+        with suppress(TimeoutError):
+            receive(await asyncio.wait_for(inbox.get(), KEEP_ALIVE))
 
 
 def lines(directory: Path, scale: Scale) -> Iterator[Line]:
@@ -107,7 +135,7 @@ def lines(directory: Path, scale: Scale) -> Iterator[Line]:
             figures["latency"] = _latencies(contenders, pipes, NAMES[:1], scale)
         with ExitStack() as subscribers:
             pipes = _subscribe(subscribers, contenders, NAMES)
-            figures["latency to any of 1,000 topics"] = _latencies(contenders, pipes, NAMES, scale)
+            figures["latency to any of 5,000 pages"] = _latencies(contenders, pipes, NAMES, scale)
             idle = _idle_percent(pipes, scale)
         for what, measured in figures.items():
             for name in [name for name in contenders if name != "Redis"]:
@@ -115,7 +143,7 @@ def lines(directory: Path, scale: Scale) -> Iterator[Line]:
             goal = at_most(GOALS[what]) if what in GOALS else None
             yield slower(f"{what}, PostgreSQL", measured, "PostgreSQL", "NOTIFY", goal)
         for name, percent in idle.items():
-            yield plain(f"idle subscriber of 1,000 topics, {name}", percent, "% of a core")
+            yield plain(f"5,000 idle pages, {name}", percent, "% of a core")
 
 
 def _contenders(stack, directory):
@@ -126,7 +154,7 @@ def _contenders(stack, directory):
     yield "NOTIFY", Notify(stack, url)
     if mysql.GIVEN_URL:
         yield "MySQL", Topics(stack, mysql.database().render_as_string(hide_password=False))
-    yield "Redis", Streams(stack, directory / "redis")
+    yield "Redis", PubSub(stack, directory / "redis")
 
 
 def _publish(contender, name):
@@ -149,8 +177,8 @@ def _subscribe(stack, contenders, names):
     """Start a subscriber for each contender, and return their pipes."""
     pipes = {}
     for name, contender in contenders.items():
-        for topic in names:
-            _publish(contender, topic)
+        if isinstance(contender, Topics):
+            contender.fill(names)
         pipes[name], other_end = multiprocessing.Pipe()
         arguments = type(contender).listen, contender.url, names, other_end
         process = multiprocessing.get_context("spawn").Process(target=_run_subscriber, args=arguments)
@@ -194,13 +222,13 @@ def _latencies(contenders, pipes, names, scale):
             for _ in range(RATE):
                 time.sleep(random.uniform(0, 2 / RATE))
                 _publish(contender, random.choice(names))
-            time.sleep(0.6)
+            time.sleep(0.6 if len(names) == 1 else 1.5)
             figures[name].append(median(_ask(pipes[name])[1]) * 1e6)
     return figures
 
 
 def _idle_percent(pipes, scale):
-    seconds = scale.of(20)
+    seconds = scale.of(2 * KEEP_ALIVE)
     time.sleep(3)
     before = {name: _ask(pipe)[0] for name, pipe in pipes.items()}
     time.sleep(seconds)
