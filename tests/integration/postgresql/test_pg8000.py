@@ -13,6 +13,9 @@ pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 metadata = MetaData()
 tasks = qstore.Tasks(metadata, queues=["plain"], ordered_queues=["ordered"])
 
+TEXTS = ["null", "Null", "NULL", " null ", '"null"', "", "a,b", "{a}", "\\", '\\"', "'", "\t\n", "ä"]
+"""Texts that could be misread in the literal of an array."""
+
 
 @tasks.task
 def greet() -> None: ...
@@ -39,6 +42,26 @@ def test_calls_are_sent_and_found_in_a_transaction(engines):
         session.commit()
         assert tasks.status(session, sent) in tasks.find(session, state="queued")
     assert tasks.worker(sessionmaker(other)).drain() == 3
+
+
+def test_a_batch_of_keys_can_have_the_key_null(engines):
+    engine, _ = engines
+    values = {"null": b"1", "Null": b"2", "NULL": b"3", "other": b"null"}
+    with Session(engine) as session:
+        kv = tasks.stores.localkv(session)
+        kv.put_many(values)
+        assert kv.get_many(list(values)) == values
+        kv.delete_many(["null"])
+        assert kv.get("null") is None
+
+
+@pytest.mark.parametrize("payloads", [[None, 1], TEXTS])
+def test_a_batch_of_payloads_arrives_unchanged(engines, payloads):
+    engine, _ = engines
+    with Session(engine) as session:
+        queue = tasks.stores.localqueue(session, name="plain")
+        queue.send_many(payloads)
+        assert [message.payload for message in queue.receive(len(payloads))] == payloads
 
 
 def test_the_rest_is_refused_and_the_engine_stays_sound(engines):
