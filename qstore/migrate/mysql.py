@@ -9,6 +9,7 @@ from sqlalchemy import Connection, Dialect, Table, text
 from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.database.errors import display_name, mysql_code
+from qstore.backends.mysql.engine import check_driver
 from qstore.backends.mysql.server import check_tables, server_of
 from qstore.backends.mysql.settings import limited_waits
 from qstore.errors import InvalidInput, StoreBusy
@@ -51,6 +52,9 @@ def locked(connection: Connection, naming: Naming) -> Iterator[None]:
     try:
         yield
         connection.exec_driver_sql("COMMIT")  # the next migration must see the marker and the version table
+    except DBAPIError:
+        check_driver(connection.dialect.driver)  # only now, because some revisions work with any driver
+        raise
     finally:
         if not connection.invalidated:
             connection.execute(_UNLOCK, {"schema": naming.schema})
