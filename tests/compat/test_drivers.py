@@ -68,10 +68,13 @@ def check_unknown_socket(connection, name):
 
 @pytest.mark.mysql
 @pytest.mark.slow
-def test_without_the_socket_of_pymysql_a_connection_is_used_again():
-    engine = create_engine(mysql.with_driver(mysql.server(), "pymysql"))
+@pytest.mark.parametrize(
+    ("driver", "name"), [("pymysql", "_sock"), ("mariadbconnector", "_get_socket"), ("mariadbconnector", "_closed")]
+)
+def test_without_the_socket_of_a_sync_driver_a_connection_is_used_again(driver, name):
+    engine = create_engine(mysql.with_driver(mysql.server(), driver))
     with engine.connect() as connection:
-        check_unknown_socket(connection, "_sock")
+        check_unknown_socket(connection, name)
     engine.dispose()
 
 

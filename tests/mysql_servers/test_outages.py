@@ -16,6 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
+from qstore.backends.database.errors import mysql_code
 from tests.support import mysql
 from tests.support.conditions import PATIENCE, wait_until
 from tests.support.databases import for_worker
@@ -38,7 +39,7 @@ class Application:
     def __init__(self, url, driver):
         self.engine = create_engine(url, pool_pre_ping=True)
         self.proxy = MySQLProxy(mysql.with_driver(url, driver))
-        self.is_async = driver != "pymysql"
+        self.is_async = driver in ("asyncmy", "aiomysql")
         self.setting = None
         """The setting for each new session of the worker."""
         self._in_next_call = []
@@ -135,7 +136,7 @@ def url():
         yield url
 
 
-@pytest.fixture(params=["pymysql", "asyncmy", exhaustive("aiomysql")])
+@pytest.fixture(params=["pymysql", "asyncmy", exhaustive("aiomysql"), exhaustive("mariadbconnector")])
 def app(request, url):
     mysql.end_sessions(url)
     mysql.empty_tables(url)
@@ -228,7 +229,7 @@ def test_an_ack_outlasts_innodb_lock_wait_timeout(app, kind):
 
     def lock_message(session):
         event.listen(
-            session.bind.dialect, "handle_error", lambda error: timeouts.append(error.original_exception.args[0])
+            session.bind.dialect, "handle_error", lambda error: timeouts.append(mysql_code(error.original_exception))
         )
         other.execute(text(f"SELECT * FROM {table} FOR UPDATE"))
 

@@ -496,7 +496,8 @@ class MySQLServerBackend(Backend):
 
     def __init__(self, directory: Path) -> None:
         pytest.importorskip(
-            {"mysqldb": "MySQLdb"}.get(self.driver, self.driver), reason="the extra test has only PyMySQL"
+            {"mysqldb": "MySQLdb", "mariadbconnector": "mariadb"}.get(self.driver, self.driver),
+            reason="the extra test has only PyMySQL",
         )
         super().__init__(directory)
         self._url = mysql.with_driver(mysql.database(self.kv_format), self.driver)
@@ -591,6 +592,12 @@ class MySQLBackend(MySQLServerBackend, HostBackend):
     """Bound to an Engine of the application, with PyMySQL."""
 
 
+class MariadbConnectorBackend(MySQLBackend):
+    """The same with mariadbconnector."""
+
+    driver = "mariadbconnector"
+
+
 class OpenedMySQLBackend(MySQLServerBackend):
     """Opened by a URL, with mysqlclient if that is installed, and otherwise with PyMySQL."""
 
@@ -659,6 +666,7 @@ BACKENDS: dict[str, type[Backend]] = {
     "opened on a server": OpenedServerBackend,
     "asyncpg opened on a server": AsyncpgOpenedServerBackend,
     "mysql": MySQLBackend,
+    "mariadbconnector": MariadbConnectorBackend,
     "mysql opened": OpenedMySQLBackend,
     "mysql session": MySQLSessionBackend,
     "aiomysql": AsyncMySQLBackend,

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from itertools import count
 
 import pymysql
+import pytest
 from sqlalchemy import URL, NullPool, create_engine, make_url
 
 from qstore import migrate
@@ -32,6 +33,8 @@ def server() -> URL:
 
 def with_driver(url: URL, driver: str) -> URL:
     """Return a URL with another driver. PyMySQL gets no TLS, which takes it 80 ms for each connection."""
+    if driver == "mariadbconnector":
+        pytest.importorskip("mariadb", reason="no extra contains it, because it needs a compiler")
     query = {"ssl_disabled": "true"} if driver == "pymysql" else {}
     return url.set(drivername=f"{url.get_backend_name()}+{driver}", query=query)
 

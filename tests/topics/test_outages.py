@@ -41,6 +41,7 @@ ON_SERVERS = [
     on_mysql(pytest.param("mysql", "pymysql")),
     on_mysql(pytest.param("mysql", "asyncmy")),
     exhaustive(on_mysql(pytest.param("mysql", "aiomysql"))),
+    exhaustive(on_mysql(pytest.param("mysql", "mariadbconnector"))),
 ]
 
 each_server = pytest.mark.parametrize(("database", "driver"), ON_SERVERS)

@@ -6,6 +6,7 @@ import ctypes
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from stat import S_ISSOCK
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -53,8 +54,25 @@ class Sockets:
                 if S_ISSOCK(os.fstat(number).st_mode):
                     os.dup2(devnull.fileno(), number, inheritable=False)
 
+    def close_in_each_child(self) -> None:
+        """Call `close_in_child` after each fork, for as long as the pool exists."""
+        _closed_in_children().add(self)
+
     def _connected(self, _connection: object, record: Any) -> None:
         self._connections.add(record.driver_connection)
+
+
+@cache
+def _closed_in_children() -> WeakSet[Sockets]:
+    of_pools = WeakSet[Sockets]()
+
+    def close_all() -> None:
+        for sockets in of_pools:
+            sockets.close_in_child()
+
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=close_all)
+    return of_pools
 
 
 def socket_fd(connection: Any) -> int | None:

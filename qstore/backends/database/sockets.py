@@ -5,7 +5,7 @@ from __future__ import annotations
 import select
 from typing import Any
 
-from qstore.compat import aiomysql, asyncmy, pymysql
+from qstore.compat import aiomysql, asyncmy, mariadb, pymysql
 
 
 def has_input(number: int) -> bool:
@@ -19,11 +19,13 @@ def has_input(number: int) -> bool:
 
 def is_of_mysql(connection: Any) -> bool:
     """Whether a driver's connection is one to MySQL or MariaDB."""
-    return hasattr(connection, "thread_id")
+    return mariadb.is_connection(connection) or hasattr(connection, "thread_id")
 
 
 def mysql_socket(connection: Any) -> int | None:
     """Return the file descriptor of a driver's connection. -1 if it is closed, and None if the driver does not tell."""
+    if mariadb.is_connection(connection):
+        return mariadb.socket_fd(connection)
     if hasattr(connection, "fileno"):  # mysqlclient
         return connection.fileno() if connection.open else -1
     for driver in (asyncmy, aiomysql, pymysql):

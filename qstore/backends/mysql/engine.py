@@ -15,6 +15,7 @@ from qstore.backends.database.application_loop import with_pool
 from qstore.backends.database.errors import display_name, in_one_line, is_disconnect, without_passwords
 from qstore.backends.database.event_loop import renew_in_other_loops, use_running_loop
 from qstore.backends.database.fork import Sockets, renew_pool_after_fork
+from qstore.backends.database.side_pools import new_pool
 from qstore.backends.database.sockets import has_input, mysql_socket
 from qstore.backends.mysql.server import check_database
 from qstore.backends.mysql.settings import POOL_LEVEL, Timeouts
@@ -28,6 +29,12 @@ if TYPE_CHECKING:
 SYNC_DRIVERS = {"pymysql": "pymysql", "mysqldb": "MySQLdb"}
 ASYNC_DRIVERS = {"asyncmy": "asyncmy", "aiomysql": "aiomysql"}
 """The names of the drivers in a URL, with their packages, in the order in which qstore prefers them."""
+
+_SHARED_PARAMETERS = {
+    *("host", "port", "user", "password", "unix_socket", "init_command", "local_infile"),
+    *("connect_timeout", "read_timeout", "write_timeout", "ssl_ca", "ssl_cert", "ssl_key"),
+}
+"""The parameters in a URL of `mariadbconnector` that the other drivers also have."""
 
 _LIMIT_WAITS = f"SET innodb_lock_wait_timeout = {LOCK_TIMEOUT:.0f}, lock_wait_timeout = {LOCK_TIMEOUT:.0f}"
 
@@ -63,7 +70,7 @@ def new_prepared_pool(engine: Engine) -> Pool:
 
     That saves three round trips in each write, and four more if `execution_options` has set the isolation level.
     """
-    pool = engine.pool.recreate()
+    pool = new_pool(engine)
     skip_reset_on_return(pool)  # each transaction has ended by then
 
     @event.listens_for(pool, "connect")
@@ -94,7 +101,7 @@ def with_polling_pool(engine: Engine) -> Engine:
 
     SQLAlchemy would set and reset that level at each use, each time with a COMMIT.
     """
-    pool = engine.pool.recreate()
+    pool = new_pool(engine)
     skip_reset_on_return(pool)  # as in `new_prepared_pool`
     options = dict(engine.get_execution_options())
     if options.get("isolation_level") != "READ COMMITTED":
@@ -130,10 +137,10 @@ def seems_alive(connection: Connection) -> bool:
 
 def check_driver(driver: str) -> None:
     """Raise BackendUnsupported for a driver with which qstore is not tested."""
-    if driver not in SYNC_DRIVERS | ASYNC_DRIVERS:
+    if driver not in (*SYNC_DRIVERS, *ASYNC_DRIVERS, "mariadbconnector"):
         raise BackendUnsupported(
-            f"expected the driver pymysql, mysqldb, aiomysql or asyncmy, found {driver}. Begin the URL with"
-            " mysql+pymysql://, after: pip install 'qstore[mysql]'"
+            f"expected the driver pymysql, mysqldb, mariadbconnector, aiomysql or asyncmy, found {driver}. Begin the"
+            " URL with mysql+pymysql://, after: pip install 'qstore[mysql]'"
         )
 
 
@@ -156,6 +163,12 @@ def connected(engine: Engine) -> Connection:
 def _with_driver(url: URL, drivers: dict[str, str]) -> URL:
     """Return the URL with its own driver if that is one of `drivers` and installed, or else with another of them."""
     named = url.drivername.partition("+")[2]
+    unknown = sorted(url.query.keys() - _SHARED_PARAMETERS)
+    if named == "mariadbconnector" and unknown:  # to drop one such as `ssl` could turn encryption off
+        raise BackendUnsupported(
+            f"qstore opens a URL of mariadbconnector with another driver, and cannot pass on {', '.join(unknown)}."
+            " Pass a URL that begins with mysql+pymysql:// and has the parameters of PyMySQL"
+        )
     for driver in sorted(drivers, key=lambda driver: driver != named):
         if find_spec(drivers[driver]) is not None:
             if driver != "asyncmy":  # the others refuse this option, and get the key without it

@@ -17,6 +17,7 @@ from qstore.backends.database.sockets import has_input, mysql_socket
 from qstore.backends.mysql.guard import note_rollbacks
 from qstore.backends.mysql.settings import with_worker
 from qstore.backends.mysql.transaction import SENT_AT
+from qstore.compat import mariadb
 from qstore.compat.pymysql import can_end_read_timeout, end_read_timeout
 from qstore.compat.sqlalchemy import await_only, greenlet_spawn, guard_level_changes
 
@@ -74,7 +75,9 @@ def sessions_on_server(connection: Connection) -> tuple[int, list[int]]:
 
 def session_of(driver: Any) -> int | None:
     """Return the id of the session of a driver's connection. None if the connection is closed."""
-    return None if mysql_socket(driver) == -1 else int(driver.thread_id())
+    if mysql_socket(driver) == -1:
+        return None
+    return int(driver.connection_id if mariadb.is_connection(driver) else driver.thread_id())
 
 
 def _note_use(_connection: object, entry: ConnectionPoolEntry) -> None:

@@ -106,12 +106,17 @@ def may_have_snapshot(bind: Engine | Connection) -> bool:
     return str(level).upper().replace("_", " ") != "READ COMMITTED"
 
 
+def uses_autocommit(connection: Connection) -> bool:
+    """Whether a connection is in AUTOCOMMIT."""
+    driver: Any = connection.connection.driver_connection
+    return bool(driver.autocommit if connection.dialect.driver == "mariadbconnector" else driver.get_autocommit())
+
+
 def require_read_committed(connection: Connection) -> None:
     """Raise InvalidInput unless a worker's session is READ COMMITTED. With a snapshot, it would miss a cancellation."""
     if not may_have_snapshot(connection):
         return
-    driver: Any = connection.connection.driver_connection
-    level = "AUTOCOMMIT" if driver.get_autocommit() else connection.get_isolation_level()  # a listener can change it
+    level = "AUTOCOMMIT" if uses_autocommit(connection) else connection.get_isolation_level()  # a listener can set it
     if level != "READ COMMITTED":
         factory = "async_sessionmaker" if connection.dialect.is_async else "sessionmaker"
         raise InvalidInput(

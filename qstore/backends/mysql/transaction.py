@@ -23,7 +23,7 @@ from qstore.backends.database.errors import MYSQL_NO_SAVEPOINT, display_name, my
 from qstore.backends.database.lock_waits import KeyLocked
 from qstore.backends.database.transaction import Cleanup, ConnectionTransaction, Row, StoreContext, Transaction
 from qstore.backends.mysql.server import known_server, server_with_store
-from qstore.backends.mysql.settings import limited_waits, may_have_snapshot, release_after_commit
+from qstore.backends.mysql.settings import limited_waits, may_have_snapshot, release_after_commit, uses_autocommit
 from qstore.backends.sql import BATCH_ROWS, MYSQL_NOW, BatchStatement, Statement
 from qstore.common.validation import HIGHEST_INTEGER
 from qstore.compat.sqlalchemy import listen
@@ -32,6 +32,8 @@ from qstore.errors import InvalidInput
 _NOW = Statement(f"SELECT {MYSQL_NOW}")
 
 _ID_STEP = Statement("SELECT @@auto_increment_increment")
+
+_LAST_ID = Statement("SELECT last_insert_id()")
 
 _BATCH_BYTES = 1 << 18
 """The most bytes of values in a statement with several rows."""
@@ -109,13 +111,17 @@ class MySQLTransaction(ConnectionTransaction):
         """Whether the server takes a statement whose only large value is this text."""
         return _packet_for(_size_of([text])) <= self.server.max_packet
 
+    @override
+    def insert(self, statement: Statement, **binds: Any) -> int:
+        return self._inserted_id(self._execute(statement, binds))
+
     def insert_many(self, statement: BatchStatement, rows: Sequence[Row], step: int | None = None) -> list[int]:
         """Insert rows, and return their ids. InnoDB gives the rows of one plain INSERT ids that are `step` apart."""
         if step is None:
             step = self.rows(_ID_STEP)[0][0] if len(rows) > 1 else 1
         ids: list[int] = []
         for batch in _batches(rows):
-            first = self._run_batch(statement, batch).lastrowid
+            first = self._inserted_id(self._run_batch(statement, batch))
             ids += range(first, first + step * len(batch), step)
         return ids
 
@@ -123,6 +129,15 @@ class MySQLTransaction(ConnectionTransaction):
         """Run a statement for many rows of values, which can be large. Its parameters are `%s`."""
         for batch in _batches(rows):
             self._run_batch(statement, batch)
+
+    def _inserted_id(self, result: CursorResult[Any]) -> int:
+        """With mariadbconnector, SQLAlchemy keeps `lastrowid` only for its own `insert()`."""
+        if self._connection.dialect.driver != "mariadbconnector":
+            return result.lastrowid
+        if not result.rowcount:  # the session still has the id of an earlier statement
+            return 0
+        [(id,)] = self.rows(_LAST_ID)
+        return int(id)
 
     def _run_batch(self, statement: BatchStatement, rows: Sequence[Row]) -> CursorResult[Any]:
         values = tuple(chain.from_iterable(rows))
@@ -211,12 +226,6 @@ def run_cleanup(tx: MySQLTransaction, cleanup: Cleanup) -> None:
         return
     operation, args = cleanup
     operation(tx, *args)
-
-
-def uses_autocommit(connection: Connection) -> bool:
-    """Whether a connection is in AUTOCOMMIT."""
-    driver: Any = connection.connection.driver_connection
-    return bool(driver.get_autocommit())
 
 
 def commits_each_statement(connection: Connection) -> bool:

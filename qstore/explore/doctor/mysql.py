@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from sqlalchemy import Connection, text
-from sqlalchemy.exc import OperationalError
+from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.errors import display_name
+from qstore.backends.database.errors import display_name, mysql_code
 from qstore.backends.mysql.server import check_tables, server_of
 from qstore.discovery import StoreLocation
 from qstore.errors import BackendUnsupported
@@ -87,8 +87,8 @@ def _durability(connection: Connection) -> Iterator[str]:
 def _open_transactions(connection: Connection) -> Iterator[str]:
     try:
         rows = connection.execute(_OPEN_TRANSACTIONS, {"long": LONG}).all()
-    except OperationalError as error:
-        if error.orig is not None and error.orig.args[0] == _LACKS_PRIVILEGE:  # only PROCESS shows transactions
+    except DBAPIError as error:
+        if mysql_code(error) == _LACKS_PRIVILEGE:  # only PROCESS shows transactions
             return
         raise
     for id, age in rows:
