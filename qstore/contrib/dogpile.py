@@ -22,6 +22,7 @@ from qstore.errors import LockLost, StoreBusy
 from qstore.localkv import LocalKvRepository, Lock
 from qstore.localkv.arguments import check_ttl
 from qstore.localkv.lock_state import LOCK_PREFIX, let_expire, log
+from qstore.localkv.locks import ValueLock
 
 _LOCK_TTL = 30
 
@@ -40,8 +41,8 @@ def _unpickle(value: bytes) -> Any:
 class QstoreBackend(BytesBackend):
     """The back end `qstore` of dogpile.cache.
 
-    Its `arguments` are `url` or `localkv`, `ttl`, `distributed_lock`, `prefix`, `hash_keys`, `pool_size`, `pooled` and
-    `durability`.
+    Its `arguments` are `url` or `localkv`, `ttl`, `max_size`, `distributed_lock`, `prefix`, `hash_keys`, `pool_size`,
+    `pooled` and `durability`.
     """
 
     deserializer = staticmethod(_unpickle)
@@ -49,9 +50,10 @@ class QstoreBackend(BytesBackend):
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         # dogpile.cache requires that a back end ignores unknown arguments.
         options = {name: arguments[name] for name in _KEYSPACE_OPTIONS if name in arguments}
-        pool_size = str(arguments.get("pool_size"))  # the arguments can be text, or be meant for another back end
-        if pool_size.isdecimal() and int(pool_size) > 0:
-            options["pool_size"] = int(pool_size)
+        for name in "pool_size", "max_size":
+            size = str(arguments.get(name))  # the arguments can be text, or be meant for another back end
+            if size.isdecimal() and int(size) > 0:
+                options[name] = int(size)
         self._keys = Keyspace(prefix=arguments.get("prefix", "dogpile:"), **options)
         self._ttl = arguments.get("ttl") or None  # in the other back ends, 0 also means no expiry
         check_ttl(self._ttl)
@@ -74,11 +76,11 @@ class QstoreBackend(BytesBackend):
 
     @override
     def set_serialized(self, key: str, value: bytes) -> None:
-        self._keys.kv.put(self._keys.key(key), value, ttl=self._ttl)
+        self._keys.put(key, value, self._ttl)
 
     @override
     def set_serialized_multi(self, mapping: Mapping[str, bytes]) -> None:
-        self._keys.kv.put_many({self._keys.key(key): value for key, value in mapping.items()}, ttl=self._ttl)
+        self._keys.put_many(mapping, self._ttl)
 
     @override
     def delete(self, key: str) -> None:
@@ -87,12 +89,6 @@ class QstoreBackend(BytesBackend):
     @override
     def delete_multi(self, keys: Iterable[str]) -> None:
         self._keys.kv.delete_many(map(self._keys.key, keys))
-
-
-class _MutexLock(Lock):
-    """Protects only a cached value, so the rows that a task changes meanwhile are no reason for a warning."""
-
-    _is_observed = False
 
 
 class _Mutex(CacheMutex):
@@ -107,7 +103,7 @@ class _Mutex(CacheMutex):
 
     @override
     def acquire(self, wait: bool = True) -> bool:
-        lock = _MutexLock(self._kv, self._name, _LOCK_TTL, wait=None if wait else 0)
+        lock = ValueLock(self._kv, self._name, _LOCK_TTL, wait=None if wait else 0)
         try:
             is_acquired = lock.acquire()
         except StoreBusy:

@@ -32,9 +32,9 @@ class _Serializer(RedisSerializer):
 class QstoreCache(BaseCache):
     """A cache for Flask-Caching, and for libraries that take a cache of cachelib, such as Flask-Session.
 
-    It takes the options `url` or `localkv`, `prefix`, `hash_keys`, `pool_size`, `pooled` and `durability`. `key_prefix`
-    is cachelib's name for `prefix`, and means the default if it is empty. Flask-Caching passes `CACHE_QSTORE_URL` as
-    `url`, `CACHE_KEY_PREFIX` as `prefix`, and the others from `CACHE_OPTIONS`.
+    It takes the options `url` or `localkv`, `max_size`, `prefix`, `hash_keys`, `pool_size`, `pooled` and `durability`.
+    `key_prefix` is cachelib's name for `prefix`, and means the default if it is empty. Flask-Caching passes
+    `CACHE_QSTORE_URL` as `url`, `CACHE_KEY_PREFIX` as `prefix`, and the others from `CACHE_OPTIONS`.
     """
 
     serializer: BaseSerializer = _Serializer()
@@ -86,9 +86,8 @@ class QstoreCache(BaseCache):
     @override
     def set_many(self, mapping: dict[str, Any], timeout: Timeout = None) -> list[Any]:
         dumped = {key: self.serializer.dumps(value) for key, value in mapping.items()}
-        items = {self._keys.key(key): value for key, value in dumped.items() if value is not None}
-        self._keys.kv.put_many(items, ttl=self._ttl(timeout))
-        return [key for key, value in dumped.items() if value is not None]
+        items = {key: value for key, value in dumped.items() if value is not None}
+        return self._keys.put_many(items, self._ttl(timeout))
 
     @override
     def delete(self, key: str) -> bool:
@@ -106,7 +105,7 @@ class QstoreCache(BaseCache):
 
     @override
     def inc(self, key: str, delta: int = 1) -> int:
-        return self._keys.kv.increment(self._keys.key(key), delta)
+        return self._keys.increment(key, delta)
 
     @override
     def dec(self, key: str, delta: int = 1) -> int:
@@ -116,7 +115,8 @@ class QstoreCache(BaseCache):
         dumped = self.serializer.dumps(value)
         if dumped is None:  # the serializer has logged its error
             return False
-        return self._keys.kv.put(self._keys.key(key), dumped, ttl=self._ttl(timeout), if_not_exists=if_not_exists)
+        write = self._keys.add if if_not_exists else self._keys.put
+        return write(key, dumped, self._ttl(timeout))
 
     def _load(self, key: str, value: bytes | None) -> Any:
         if value is None:

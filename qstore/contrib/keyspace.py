@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from hashlib import sha256
 
 from qstore.backends.sqlite.file import Durability
 from qstore.backends.urls import Target
-from qstore.common.validation import check_int, check_text
+from qstore.common.validation import Seconds, check_int, check_text
 from qstore.contrib.shared_stores import POOL_SIZE, LazyStore, store_at
 from qstore.errors import InvalidInput, InvalidType
 from qstore.localkv import LocalKvRepository
 from qstore.localkv.arguments import OWN_PREFIX
+from qstore.localkv.caches.eviction import bound_of
+from qstore.localkv.caches.layout import HASHED, digest
 from qstore.localkv.lock_state import LONGEST_NAME
+from qstore.localkv.repository import table_of
+from qstore.repository.connections import joins_transaction
+from qstore.repository.sequences import in_sequence
 
-_HASHED = "sha256:"
 _LONGEST_PREFIX = 200
 
 
@@ -32,6 +35,7 @@ class Keyspace:
         durability: Durability = "normal",
         pool_size: int = POOL_SIZE,
         hash_keys: bool = False,
+        max_size: int | None = None,
     ) -> None:
         if (url is None) == (localkv is None):
             found = "neither" if url is None else "both"
@@ -47,7 +51,14 @@ class Keyspace:
             raise InvalidInput(
                 "prefix", f"expected one that does not begin with {OWN_PREFIX}, which qstore uses itself"
             )
-        self._hashes_all = hash_keys
+        if max_size is not None and localkv is not None and joins_transaction(localkv):
+            raise InvalidInput(
+                "localkv",
+                "expected a repository on an engine for max_size, found one on a session or connection, which would"
+                " keep evicted entries locked until its commit",
+            )
+        self._bound = bound_of(prefix, max_size)
+        self._hashes_all = hash_keys or max_size is not None
         pool_size = check_int("pool_size", pool_size, at_least=1)
         self._store: LocalKvRepository | LazyStore
         if localkv is None:
@@ -63,15 +74,15 @@ class Keyspace:
     def key(self, key: object) -> str:
         """Return the stored key, which can also name a lock. A key that the localkv would refuse is hashed."""
         text = str(key)
-        looks_hashed = text.startswith(_HASHED)  # as it is, it could name the entry of another key
+        looks_hashed = text.startswith(HASHED)  # as it is, it could name the entry of another key
         if not self._hashes_all and not looks_hashed:
             with suppress(InvalidInput):
                 return check_text("key", self._prefix + text, at_most=LONGEST_NAME)
-        return self._prefix + _HASHED + _digest(text)
+        return self._prefix + HASHED + digest(text)
 
     def reserved_key(self, kind: str, key: object) -> str:
         """Return the stored key for another kind of value. No result of the method `key` equals it."""
-        return f"{self._prefix}{_HASHED}{kind}:{_digest(str(key))}"
+        return f"{self._prefix}{HASHED}{kind}:{digest(str(key))}"
 
     def values(self, keys: Iterable[object]) -> list[bytes | None]:
         """Return the value of each key, or None."""
@@ -79,10 +90,46 @@ class Keyspace:
         found = self.kv.get_many(stored_keys)
         return [found.get(key) for key in stored_keys]
 
+    def put(self, key: object, value: bytes, ttl: Seconds | None) -> bool:
+        """Set a cached value. Returns False, and deletes the old value, if the new one is too large for the bound."""
+        if not self._fits(value):
+            self.kv.delete(self.key(key))
+            return False
+        is_written = self.kv.put(self.key(key), value, ttl=ttl)
+        self._make_room([len(value)])
+        return is_written
+
+    def add(self, key: object, value: bytes, ttl: Seconds | None) -> bool:
+        """Set a cached value if the key has none. Returns whether it was set."""
+        if not self._fits(value):
+            return False
+        is_written = self.kv.put(self.key(key), value, ttl=ttl, if_not_exists=True)
+        if is_written:
+            self._make_room([len(value)])
+        return is_written
+
+    def put_many(self, items: Mapping[str, bytes], ttl: Seconds | None) -> list[str]:
+        """As `put`, for several keys. Returns the keys that were set."""
+        fitting = {key: value for key, value in items.items() if self._fits(value)}
+        if len(fitting) < len(items):
+            self.kv.delete_many(map(self.key, items.keys() - fitting.keys()))
+        self.kv.put_many({self.key(key): value for key, value in fitting.items()}, ttl=ttl)
+        self._make_room(map(len, fitting.values()))
+        return list(fitting)
+
+    def increment(self, key: object, by: int) -> int:
+        """Add to a cached number, and return the sum."""
+        total = self.kv.increment(self.key(key), by)
+        self._make_room([len(str(total))])
+        return total
+
     def clear(self) -> int:
         """Delete all keys of this back end. Returns their number."""
         return self.kv.delete_prefix(self._prefix)
 
+    def _fits(self, value: bytes) -> bool:
+        return self._bound is None or len(value) <= self._bound.largest_value(table_of(self.kv))
 
-def _digest(text: str) -> str:
-    return sha256(text.encode(errors="surrogatepass")).hexdigest()
+    def _make_room(self, sizes: Iterable[int]) -> None:
+        if self._bound is not None:
+            in_sequence(self._bound.after_write(table_of(self.kv), sizes))

@@ -73,6 +73,8 @@ class QstoreStorage(Storage):
                     f"expected the database in the URI or in the option {given[0]}, found both. Remove the option, or"
                     " use the URI qstore://",
                 )
+        if options.get("max_size") is not None:
+            raise InvalidInput("max_size", "expected no bound for rate limits, because an eviction would reset a limit")
         self._keys = Keyspace(prefix=prefix, **options)
         self._retry_locks: WeakValueDictionary[tuple[int, str], threading.Lock] = WeakValueDictionary()
         """By process id and key, because no thread of a forked child would release the lock of its parent."""

@@ -2,6 +2,7 @@
 
 from qstore.common.lazy import load_on_use
 from qstore.localkv.async_repository import AsyncLocalKvRepository
+from qstore.localkv.caches.cache import AsyncTypedCache, TypedCache
 from qstore.localkv.locks import AsyncLock, Lock
 from qstore.localkv.records import KeyEntry, ScanPage
 from qstore.localkv.repository import LocalKvRepository
@@ -12,6 +13,7 @@ __all__ = [
     "AsyncLocalKvRepository",
     "AsyncLock",
     "AsyncTopic",
+    "AsyncTypedCache",
     "AsyncTypedKeys",
     "KeyEntry",
     "LocalKvRepository",
@@ -19,6 +21,7 @@ __all__ = [
     "ScanPage",
     "Topic",
     "TopicEntry",
+    "TypedCache",
     "TypedKeys",
 ]
 

@@ -16,9 +16,11 @@ from qstore.common.validation import Seconds, adapter_for, check_text
 from qstore.deprecated import old_keywords
 from qstore.formats.naming import Naming
 from qstore.localkv.arguments import format_to_create
+from qstore.localkv.caches.cache import DEFAULT_MAX_SIZE, AsyncTypedCache
+from qstore.localkv.caches.entries import Entries
 from qstore.localkv.locks import AsyncLock
 from qstore.localkv.pages import decode_keys
-from qstore.localkv.repository import LocalKvRepository
+from qstore.localkv.repository import LocalKvRepository, table_of
 from qstore.localkv.topics.topic import AsyncTopic, TopicSettings
 from qstore.localkv.typed import AsyncTypedKeys
 from qstore.repository import AsyncRepository, Opening, awaited
@@ -95,6 +97,17 @@ class AsyncLocalKvRepository(AsyncRepository):
     def typed(self, value_type: type[T] | TypeAdapter[T], *, prefix: str = "") -> AsyncTypedKeys[T]:
         """As `LocalKvRepository.typed`. This method is not awaited."""
         return AsyncTypedKeys(self, adapter_for(value_type, "value_type"), check_text("prefix", prefix, or_empty=True))
+
+    def cache(
+        self,
+        name: str,
+        value_type: type[T] | TypeAdapter[T],
+        *,
+        ttl: Seconds | None,
+        max_size: int | None = DEFAULT_MAX_SIZE,
+    ) -> AsyncTypedCache[T]:
+        """As `LocalKvRepository.cache`. This method is not awaited."""
+        return AsyncTypedCache(Entries(self, lambda: table_of(self._sync), name, value_type, ttl, max_size))
 
     def topic(self, name: str, value_type: type[T] | TypeAdapter[T], *, ttl: Seconds = 3600) -> AsyncTopic[T]:
         """As `LocalKvRepository.topic`. This method is not awaited."""

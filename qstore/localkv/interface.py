@@ -33,6 +33,14 @@ NULL. A table that was converted by hand can have NULL in the column, which coun
 """
 
 
+class KeySize(NamedTuple):
+    """A row of `sizes_between`."""
+
+    key: str
+    size: int
+    is_live: bool
+
+
 class PurgedBatch(NamedTuple):
     """The result of `purge_batch`."""
 
@@ -131,6 +139,9 @@ class LocalKvOperations(Protocol):
 
     def keys_from(self, tx: Transaction, prefix: str, start: bytes, limit: int) -> list[bytes]:
         """Return the keys with a prefix from `start` on, sorted. This includes expired keys."""
+
+    def sizes_between(self, tx: Transaction, start: str, end: str, limit: int) -> list[KeySize]:
+        """Return the first keys from `start` to below `end` with their sizes, sorted. This includes expired keys."""
 
     def purge_expired(self, tx: Transaction) -> int:
         """Delete all expired keys. Returns their number."""

@@ -134,6 +134,8 @@ class Hold:
 class BaseLock:
     """The settings of a lock, and its current ownership."""
 
+    _is_observed = True
+
     def __init__(self, localkv: Any, name: str, ttl: Seconds, wait: Seconds | None) -> None:
         if joins_transaction(localkv):
             raise InvalidInput(

@@ -21,8 +21,6 @@ class Lock(BaseLock):
     other, and any thread can release it. A forked child neither renews nor releases its parent's lock.
     """
 
-    _is_observed = True
-
     def acquire(self) -> bool:
         """Take the lock, and renew it until `release`. Returns False if it was not free within `wait`."""
         deadline = time.monotonic() + self._wait
@@ -208,7 +206,8 @@ class AsyncLock(BaseLock):
             await finish_if_cancelled(self._end(hold))
             return False
         hold.renewals = asyncio.create_task(self._renew(hold), name="qstore lock")
-        hold.show_to_observer()
+        if self._is_observed:
+            hold.show_to_observer()
         return True
 
     async def _renew(self, hold: Hold) -> None:
@@ -243,6 +242,18 @@ class AsyncLock(BaseLock):
             hold.note_failed_release(error)
             return was_valid
         return was_valid and had_token
+
+
+class ValueLock(Lock):
+    """Protects only a cached value, so the rows that a task changes meanwhile are no reason for a warning."""
+
+    _is_observed = False
+
+
+class AsyncValueLock(AsyncLock):
+    """The async twin of `ValueLock`."""
+
+    _is_observed = False
 
 
 async def _acquire_within(turn: asyncio.Lock, seconds: float) -> bool:

@@ -23,10 +23,19 @@ def in_sequence(operations: Operations[R]) -> R:
     return cast(R, _await_each(operations, returned))
 
 
+async def await_sequence(operations: Operations[R]) -> R:
+    """As `in_sequence`, for a generator that runs at least one operation on an async database."""
+    return await _await_each(operations, next(operations))
+
+
 async def _await_each(operations: Operations[R], returned: Awaitable[Any]) -> R:
     while True:
-        result = await returned
         try:
-            returned = operations.send(result)
+            try:
+                result = await returned
+            except Exception as error:  # noqa: BLE001  the generator gets it, as from a sync operation
+                returned = operations.throw(error)
+            else:
+                returned = operations.send(result)
         except StopIteration as end:
             return cast(R, end.value)

@@ -1,8 +1,9 @@
-"""The part of the tour about typed values and locks."""
+"""The part of the tour about typed values, caches and locks."""
 
 import asyncio
 import time
 from decimal import Decimal
+from secrets import token_hex
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session
@@ -20,6 +21,19 @@ def keys_in_requests(app):
     done(visits.update("ada", lambda count: count + 1))
     assert done(visits.get_many(["ada", "bob"])) == {"ada": 2}
     assert done(app.stores.localkv(app.engine).delete_prefix("visits:")) == 1
+
+
+def cache_in_requests(app):
+    pages = app.stores.localkv(app.engine).cache("pages", str, ttl=3600, max_size=2**20)
+
+    async def render():
+        return "home"
+
+    assert done(pages.get_or_compute("/", render if app.is_async else lambda: "home", wait=30)) == "home"
+    assert done(pages.get("/")) == "home"
+    for number in range(12):  # each of these writes is large enough to evict
+        assert done(pages.put(str(number), token_hex(100_000)))
+    assert 0 < done(pages.clear()) < 10
 
 
 def lock_that_outlasts_its_ttl(app):

@@ -3,10 +3,16 @@
 A part uses `app.stores`, and deletes the keys that it has put. The tour through all features also runs these parts.
 """
 
-from tests.setups.keys import keys_in_requests, lock_that_outlasts_its_ttl
+from tests.setups.keys import cache_in_requests, keys_in_requests, lock_that_outlasts_its_ttl
 from tests.setups.topics import keep_alives_in_requests, subscribers_in_requests, topics_in_requests
 
-LOCALKV_FEATURES = [keys_in_requests, topics_in_requests, subscribers_in_requests, keep_alives_in_requests]
+LOCALKV_FEATURES = [
+    keys_in_requests,
+    cache_in_requests,
+    topics_in_requests,
+    subscribers_in_requests,
+    keep_alives_in_requests,
+]
 
 
 def take_localkv_tour(app):

@@ -41,7 +41,7 @@ class EventLoop:
         class Awaiting:
             def __getattr__(self, name: str) -> Any:
                 found = getattr(repository, name)
-                if name in ("typed", "lock", "topic"):
+                if name in ("typed", "lock", "topic", "cache"):
                     return lambda *args, **kwargs: loop.sync(found(*args, **kwargs))
                 return loop._awaiting(found) if callable(found) else found
 

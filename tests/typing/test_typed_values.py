@@ -72,3 +72,11 @@ def test_topics(tmp_path: Path) -> None:
         with pytest.raises(InvalidInput):
             topic.publish("text")  # type: ignore[arg-type]  # the wrong type is under test
     asyncio.run(read())
+
+
+def test_caches(tmp_path: Path) -> None:
+    with LocalKvRepository.open(tmp_path) as kv:
+        mails = kv.cache("mails", Mail, ttl=60)
+        assert assert_type(mails.get("ada", 0), Mail | int) == 0
+        assert assert_type(mails.get_or_compute("ada", Mail), Mail) == Mail()
+        assert assert_type(mails.get("ada"), Mail | None) == Mail()

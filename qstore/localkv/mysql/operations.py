@@ -26,6 +26,7 @@ from qstore.localkv.interface import (
     NUMBER,
     Entry,
     Items,
+    KeySize,
     OtherFormat,
     PurgedBatch,
     first_after,
@@ -286,6 +287,12 @@ def keys_from(tx: Transaction, prefix: str, start: bytes, limit: int) -> list[by
     """Return the keys with a prefix from `start` on, sorted. This includes expired keys."""
     rows = tx.rows(statements.KEYS_FROM, start=start.decode(), end=first_after(prefix) or NO_END, limit=limit)
     return [key.encode() for (key,) in rows]
+
+
+def sizes_between(tx: Transaction, start: str, end: str, limit: int) -> list[KeySize]:
+    """Return the first keys from `start` to below `end` with their sizes, sorted. This includes expired keys."""
+    rows = tx.rows(statements.SIZES_BETWEEN, start=start, end=end, limit=limit)
+    return [KeySize(key, size, bool(is_live)) for key, size, is_live in rows]
 
 
 def purge_expired(tx: Transaction) -> int:

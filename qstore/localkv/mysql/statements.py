@@ -72,6 +72,11 @@ KEYS_FROM = Statement("""
     SELECT e.key FROM {kv} AS e FORCE INDEX (PRIMARY) WHERE e.key >= :start AND e.key < :end ORDER BY e.key LIMIT :limit
 """)
 
+SIZES_BETWEEN = Statement(f"""
+    SELECT e.key, length(value), {_IS_LIVE} FROM {{kv}} AS e FORCE INDEX (PRIMARY)
+     WHERE e.key >= :start AND e.key < :end ORDER BY e.key LIMIT :limit
+""")
+
 ALL_EXPIRED = Statement(f"SELECT `key` FROM {{kv}} WHERE expires_at <= {NOW}")
 
 FIRST_EXPIRED = Statement(f"{ALL_EXPIRED.text} ORDER BY expires_at LIMIT :limit")

@@ -1,0 +1,167 @@
+"""The public classes of `kv.cache`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from enum import Enum, auto
+from inspect import isawaitable, iscoroutinefunction
+from typing import Generic, TypeVar, overload
+
+from qstore.common.validation import Seconds, seconds
+from qstore.errors import InvalidType, LockLost, StoreBusy
+from qstore.localkv.caches.entries import Entries
+from qstore.localkv.lock_state import polling_pauses
+from qstore.localkv.locks import AsyncValueLock, ValueLock
+from qstore.repository.sequences import await_sequence, in_sequence
+
+T = TypeVar("T")
+D = TypeVar("D")
+
+DEFAULT_MAX_SIZE = 256 * 1024 * 1024
+
+LOCK_TTL = 5
+"""Seconds after which another caller computes a value, if the first one has died."""
+
+
+class _Miss(Enum):
+    MISS = auto()
+
+
+class TypedCache(Generic[T]):
+    """Values of one type that you can compute again. `LocalKvRepository.cache` returns it.
+
+    A key is any text. Any entry can be evicted, and a stored value that no longer fits the type counts as missing.
+    """
+
+    def __init__(self, entries: Entries[T]) -> None:
+        self._entries = entries
+
+    @overload
+    def get(self, key: str) -> T | None: ...
+    @overload
+    def get(self, key: str, default: D) -> T | D: ...
+    def get(self, key: str, default: D | None = None) -> T | D | None:
+        """Return the value of a key, or `default` if it is missing. None can also be a value."""
+        return in_sequence(self._entries.get(key, default))
+
+    def put(self, key: str, value: T) -> bool:
+        """Store a value, which can evict others.
+
+        Returns:
+            False if its JSON exceeds a quarter of `max_size`, or the limit of the localkv. The key is then deleted.
+
+        Raises:
+            InvalidInput: The value has another type, or would come back changed.
+        """
+        return in_sequence(self._entries.put(key, value))
+
+    def delete(self, key: str) -> bool:
+        """Delete a key. Returns whether it existed."""
+        return in_sequence(self._entries.delete(key))
+
+    def clear(self) -> int:
+        """Delete all entries. Returns how many had not expired."""
+        return in_sequence(self._entries.clear())
+
+    def get_or_compute(self, key: str, compute: Callable[[], T], *, wait: Seconds | None = None) -> T:
+        """Return the value of a key. If it is missing, compute and store it.
+
+        If storing raises StoreBusy, this logs a warning, and returns the value.
+
+        Args:
+            key: Any text.
+            compute: A function without arguments that returns the value.
+            wait: Let one caller of all processes compute. The others wait so many seconds for the value, and then
+                compute it too. If the first caller fails or dies, another takes over. With None, no caller waits.
+        """
+        if not callable(compute) or iscoroutinefunction(compute):
+            raise InvalidType.of("compute", compute, "a sync function without arguments")
+        pauses = _pauses(wait)
+        value = self.get(key, _Miss.MISS)
+        if value is not _Miss.MISS:
+            return value
+        lock = ValueLock(self._entries.kv, self._entries.stored_key(key), LOCK_TTL, wait=0)
+        for pause in pauses:
+            try:
+                is_first = lock.acquire()
+            except StoreBusy:
+                break
+            if is_first:
+                try:
+                    return self.get_or_compute(key, compute)  # the last owner can have stored the value just now
+                finally:
+                    with suppress(LockLost):  # at worst, the value was computed twice
+                        lock.release()
+            time.sleep(pause)
+            value = self.get(key, _Miss.MISS)  # callers that waited for the lock would pass one by one
+            if value is not _Miss.MISS:
+                return value
+        computed = compute()
+        in_sequence(self._entries.put_unless_busy(key, computed))
+        return computed
+
+
+class AsyncTypedCache(Generic[T]):
+    """The async twin of `TypedCache`: the same methods, awaited, with the same arguments and errors."""
+
+    def __init__(self, entries: Entries[T]) -> None:
+        self._entries = entries
+
+    @overload
+    async def get(self, key: str) -> T | None: ...
+    @overload
+    async def get(self, key: str, default: D) -> T | D: ...
+    async def get(self, key: str, default: D | None = None) -> T | D | None:
+        """As `TypedCache.get`."""
+        return await await_sequence(self._entries.get(key, default))
+
+    async def put(self, key: str, value: T) -> bool:
+        """As `TypedCache.put`."""
+        return await await_sequence(self._entries.put(key, value))
+
+    async def delete(self, key: str) -> bool:
+        """As `TypedCache.delete`."""
+        return await await_sequence(self._entries.delete(key))
+
+    async def clear(self) -> int:
+        """As `TypedCache.clear`."""
+        return await await_sequence(self._entries.clear())
+
+    async def get_or_compute(self, key: str, compute: Callable[[], Awaitable[T]], *, wait: Seconds | None = None) -> T:
+        """As `TypedCache.get_or_compute`, with an async function."""
+        if not callable(compute):
+            raise InvalidType.of("compute", compute, "an async function without arguments")
+        pauses = _pauses(wait)
+        value = await self.get(key, _Miss.MISS)
+        if value is not _Miss.MISS:
+            return value
+        lock = AsyncValueLock(self._entries.kv, self._entries.stored_key(key), LOCK_TTL, wait=0)
+        for pause in pauses:
+            try:
+                is_first = await lock.acquire()
+            except StoreBusy:
+                break
+            if is_first:
+                try:
+                    return await self.get_or_compute(key, compute)
+                finally:
+                    with suppress(LockLost):
+                        await lock.release()
+            await asyncio.sleep(pause)
+            value = await self.get(key, _Miss.MISS)
+            if value is not _Miss.MISS:
+                return value
+        computing = compute()
+        if not isawaitable(computing):
+            raise InvalidType.of("compute", compute, "an async function without arguments")
+        computed = await computing
+        await await_sequence(self._entries.put_unless_busy(key, computed))
+        return computed
+
+
+def _pauses(wait: Seconds | None) -> Iterable[float]:
+    """Return the seconds to sleep before each further read of a missing value."""
+    return () if wait is None else polling_pauses(time.monotonic() + seconds("wait", wait))

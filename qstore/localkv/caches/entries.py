@@ -1,0 +1,116 @@
+"""Reads and writes the entries of `kv.cache`, for the sync and the async class."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Generic, Protocol, TypeVar
+
+from pydantic import TypeAdapter, ValidationError
+
+from qstore.backends.database.errors import in_one_line
+from qstore.common.validation import Seconds, adapter_for
+from qstore.errors import InvalidInput, InvalidType, PayloadTooLarge, StoreBusy
+from qstore.localkv.arguments import check_ttl
+from qstore.localkv.caches.eviction import Table, bound_of, log
+from qstore.localkv.caches.layout import HASHED, digest, pack, prefix_of, unpack
+from qstore.repository.sequences import Operations
+from qstore.serialization import dump_typed
+from qstore.serialization.decoding import read
+
+T = TypeVar("T")
+D = TypeVar("D")
+
+
+class Keys(Protocol):
+    """A sync or async repository of the localkv. `in_sequence` awaits its results if necessary."""
+
+    def get(self, key: str) -> object:
+        """Return the value or None."""
+
+    def put(self, key: str, value: bytes, *, ttl: Seconds | None) -> object:
+        """Set a value."""
+
+    def delete(self, key: str) -> object:
+        """Return whether the key existed."""
+
+    def delete_prefix(self, prefix: str) -> object:
+        """Return the number of keys."""
+
+
+class Entries(Generic[T]):
+    """The checked arguments of `LocalKvRepository.cache`, and the operations on its entries."""
+
+    def __init__(
+        self,
+        kv: Keys,
+        table_of: Callable[[], Table],
+        name: str,
+        value_type: type[T] | TypeAdapter[T],
+        ttl: Seconds | None,
+        max_size: int | None,
+    ) -> None:
+        if table_of().database.is_callers:
+            raise InvalidInput(
+                "bind",
+                "expected an engine, a sessionmaker or an opened store for a cache, found a session or connection,"
+                " which would keep evicted entries locked until its commit. Use stores.localkv(engine).cache(…)",
+            )
+        check_ttl(ttl)
+        self.kv = kv
+        self._table_of = table_of  # closing the repository replaces its database
+        self._prefix = prefix_of(name)
+        self._adapter = adapter_for(value_type, "value_type")
+        self._ttl = ttl
+        self._bound = bound_of(self._prefix, max_size)
+
+    def stored_key(self, key: str) -> str:
+        """Return the key in the localkv, which also names the entry's lock."""
+        if not isinstance(key, str):
+            raise InvalidType.of("key", key, "str")
+        return self._prefix + HASHED + digest(key)
+
+    def get(self, key: str, default: D) -> Operations[T | D]:
+        """See `TypedCache.get`."""
+        stored: bytes | None = yield self.kv.get(self.stored_key(key))
+        if stored is None:
+            return default
+        try:
+            return read(unpack(stored, self._largest_value()), self._adapter)
+        except ValidationError:
+            return default
+
+    def put(self, key: str, value: T) -> Operations[bool]:
+        """See `TypedCache.put`."""
+        stored_key = self.stored_key(key)
+        try:
+            json = dump_typed("value", value, self._adapter, at_most=self._largest_value())
+        except PayloadTooLarge:
+            yield self.kv.delete(stored_key)
+            return False
+        stored = pack(json.encode())
+        yield self.kv.put(stored_key, stored, ttl=self._ttl)
+        if self._bound is not None:
+            yield from self._bound.after_write(self._table_of(), [len(stored)])
+        return True
+
+    def put_unless_busy(self, key: str, value: T) -> Operations[None]:
+        """Store a computed value, which the caller can also use if that fails."""
+        try:
+            yield from self.put(key, value)
+        except StoreBusy as error:
+            text = "cannot store a value under %r. On SQLite, give caches a file of their own: %s"
+            log.warning(text, self._prefix, in_one_line(error.__cause__ or error))
+
+    def delete(self, key: str) -> Operations[bool]:
+        """See `TypedCache.delete`."""
+        existed: bool = yield self.kv.delete(self.stored_key(key))
+        return existed
+
+    def clear(self) -> Operations[int]:
+        """See `TypedCache.clear`."""
+        count: int = yield self.kv.delete_prefix(self._prefix + HASHED)
+        return count
+
+    def _largest_value(self) -> int:
+        table = self._table_of()
+        return table.largest_value if self._bound is None else self._bound.largest_value(table)

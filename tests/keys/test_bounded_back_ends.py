@@ -1,0 +1,55 @@
+"""The option `max_size` of the back ends."""
+
+import pytest
+
+pytest.importorskip("dogpile.cache", reason="the extra test-all contains it")
+pytest.importorskip("flask_caching", reason="the extra test-all contains it")
+pytest.importorskip("limits", reason="the extra test-all contains it")
+
+from dogpile.cache import make_region
+
+from qstore import InvalidInput
+from qstore.contrib.flask_caching import QstoreCache
+from qstore.contrib.limits import QstoreStorage
+from qstore.localkv.caches import eviction
+
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("kv_url", ["sqlite"], indirect=True)]
+
+MIB = 2**20
+
+WRITES = {
+    "set": lambda cache, _, key: cache.set(key, 1),
+    "add": lambda cache, _, key: cache.add(key, 1),
+    "set_many": lambda cache, _, key: cache.set_many({key: 1}),
+    "inc": lambda cache, _, key: cache.inc(key),
+    "dec": lambda cache, _, key: cache.dec(key),
+    "dogpile's set": lambda _, region, key: region.set(key, 1),
+    "dogpile's set_multi": lambda _, region, key: region.set_multi({key: 1}),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_every_way_to_write_evicts(kv, monkeypatch, write):
+    monkeypatch.setattr(eviction, "OVERHEAD", MIB // 6)  # four entries fit, and each write examines them
+    cache = QstoreCache(localkv=kv, max_size=MIB)
+    region = make_region().configure("qstore", arguments={"localkv": kv, "max_size": str(MIB)})
+    for key in "abcdefgh":
+        WRITES[write](cache, region, key)
+    assert ["sha256:" in key for key, _ in kv.iter_prefix("")] == [True] * 4
+
+
+def test_a_too_large_value_removes_the_old_one_except_in_add(kv):
+    cache = QstoreCache(localkv=kv, max_size=MIB)
+    large = bytes(MIB // 4)
+    cache.set_many(dict.fromkeys("abcd", "old"))
+    assert not cache.set("a", large)
+    assert not cache.add("b", large)
+    assert cache.set_many({"c": large, "d": "new"}) == ["d"]
+    assert cache.get_many(*"abcd") == [None, "old", None, "new"]
+
+
+def test_rate_limits_and_transactions_refuse_a_bound(kv, kv_engine):
+    with pytest.raises(InvalidInput, match="would reset a limit"):
+        QstoreStorage(localkv=kv, max_size=MIB)
+    with kv_engine.connect() as connection, pytest.raises(InvalidInput, match="on an engine"):
+        QstoreCache(localkv=kv.within(connection), max_size=MIB)

@@ -1,0 +1,119 @@
+"""`get_or_compute` of `kv.cache`, and the arguments of a cache."""
+
+import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import pytest
+from sqlalchemy import make_url
+from sqlalchemy.orm import Session
+
+from qstore import AsyncLocalKvRepository, InvalidInput, LocalKvRepository, StoreBusy
+from qstore.localkv.caches import cache as caching
+from qstore.localkv.caches.layout import digest
+from qstore.localkv.lock_state import lock_observer
+from tests.support.conditions import PATIENCE, wait_until
+from tests.support.databases import async_url
+from tests.support.processes import children
+
+only_sqlite = pytest.mark.parametrize("kv_url", ["sqlite"], indirect=True)
+
+LOCK = f"qstore:lock:cache:prices:sha256:{digest('pear')}"
+
+
+@pytest.fixture(params=["sync", "async"])
+def get_or_compute(request, kv, kv_url):
+    async def run_async(compute, options):
+        async def compute_async():
+            return compute()
+
+        async with AsyncLocalKvRepository.open(kv_url) as localkv:
+            return await localkv.cache("prices", object, ttl=60).get_or_compute("pear", compute_async, **options)
+
+    def run(compute, **options):
+        if request.param == "async":
+            return asyncio.run(run_async(compute, options))
+        return kv.cache("prices", object, ttl=60).get_or_compute("pear", compute, **options)
+
+    return run
+
+
+@only_sqlite
+def test_none_is_computed_once_and_a_task_is_not_told_of_the_lock(get_or_compute):
+    compute, observer = mock.Mock(return_value=None), mock.Mock()
+    token = lock_observer.set(observer)
+    assert [get_or_compute(compute, wait=PATIENCE) for _ in range(2)] == [None, None]
+    lock_observer.reset(token)
+    assert (compute.call_count, observer.call_count) == (1, 0)
+
+
+@only_sqlite
+def test_another_caller_computes_after_a_failure_or_a_death(get_or_compute, kv):
+    with pytest.raises(ZeroDivisionError):
+        get_or_compute(lambda: 1 / 0, wait=PATIENCE)
+    assert kv.put(LOCK, b"dead", ttl=0.05, if_not_exists=True)
+    assert get_or_compute(lambda: kv.get(LOCK) not in (None, b"dead"), wait=PATIENCE)
+
+
+@only_sqlite
+def test_a_caller_computes_by_itself_after_its_wait(get_or_compute, kv):
+    kv.put(LOCK, b"slow")
+    assert get_or_compute(lambda: 50, wait=0.01) == 50
+
+
+@only_sqlite
+@pytest.mark.parametrize("wait", [None, PATIENCE])
+def test_a_busy_store_does_not_cost_the_computed_value(get_or_compute, monkeypatch, caplog, wait):
+    monkeypatch.setattr(LocalKvRepository, "put", mock.Mock(side_effect=StoreBusy("locked")))
+    monkeypatch.setattr(AsyncLocalKvRepository, "put", mock.AsyncMock(side_effect=StoreBusy("locked")))
+    assert get_or_compute(lambda: 50, wait=wait) == 50
+    assert "cannot store" in caplog.text
+
+
+def miss_ten_times(ready, url, is_async):
+    def compute():
+        wait_until(lambda: kv.get("callers") == b"30")
+        time.sleep(0.1)  # gives the others the chance to compute too
+        return kv.increment("computed")
+
+    def call(_):
+        kv.increment("callers")
+        return kv.cache("prices", int, ttl=600).get_or_compute("pear", compute, wait=PATIENCE)
+
+    async def call_all():
+        async with AsyncLocalKvRepository.open(async_url(make_url(url))) as localkv:
+            prices = localkv.cache("prices", int, ttl=600)
+            await localkv.increment("callers", 10)
+            calls = [
+                prices.get_or_compute("pear", lambda: asyncio.to_thread(compute), wait=PATIENCE) for _ in range(10)
+            ]
+            return await asyncio.gather(*calls)
+
+    caching.LOCK_TTL = PATIENCE
+    with LocalKvRepository.open(url) as kv, ThreadPoolExecutor(10) as threads:
+        return asyncio.run(call_all()) if is_async else list(threads.map(call, range(10)))
+
+
+@pytest.mark.slow
+def test_thirty_misses_in_three_processes_compute_once(kv_url):
+    with children(*[(miss_ten_times, kv_url, is_async) for is_async in (False, False, True)]) as processes:
+        assert [process.result() for process in processes] == [[1] * 10] * 3
+
+
+@only_sqlite
+def test_wrong_arguments_are_refused(kv, kv_engine):
+    prices = kv.cache("prices", int, ttl=60)
+    with Session(kv_engine) as session:
+        calls = {
+            "bind": lambda: kv.within(session).cache("prices", int, ttl=60),
+            "name": lambda: kv.cache("prices:sha256:1", int, ttl=60),
+            "ttl": lambda: kv.cache("prices", int, ttl=-1),
+            "max_size": lambda: kv.cache("prices", int, ttl=60, max_size=1000),
+            "key": lambda: prices.get(17),
+            "wait": lambda: prices.get_or_compute("pear", int, wait=-1),
+            "compute": lambda: prices.get_or_compute("pear", asyncio.sleep),
+        }
+        for field, call in calls.items():
+            with pytest.raises(InvalidInput, match=field):
+                call()
