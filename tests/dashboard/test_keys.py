@@ -47,6 +47,19 @@ def test_bars_lead_to_the_next_level_and_topics_to_their_own_entries(empty_engin
         assert listed_keys(visit(top.link("room"))) == [f"qstore:entry:room:{kv.topic('room', int).last_id()}"]
 
 
+@pytest.mark.parametrize("empty_engine", ["sqlite", POSTGRESQL, MYSQL], indirect=True)
+def test_a_compressed_entry_of_a_cache_is_shown_as_its_json(empty_engine):
+    Shop(empty_engine).keys.cache("pages", str, ttl=None).put("/", "<b>pears</b> " * 9000)
+    with browsing(empty_engine) as visit:
+        listing = visit("keys")
+        assert "compressed JSON" in listing.text
+        address = listing.link(listed_keys(listing)[0])
+        entry = visit(address)
+        assert all(text in entry.text for text in ("bytes, compressed", '"<b>pears</b>', "only the beginning"))
+    with browsing(empty_engine, show_payloads=False) as visit:
+        assert "pears" not in visit(address).text
+
+
 def test_hidden_payloads_hide_owners_and_the_keys_of_schedules(shop):
     shop.keys.put(f"{RECORDS}remind:secret:1", b"{}")
     with browsing(shop.engine, show_payloads=False) as visit, shop.keys.lock("import"):

@@ -14,6 +14,7 @@ from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import instant
 from qstore.explore.rows.statements import fetch, selected
 from qstore.localkv.arguments import FLASK_CACHE_PREFIX
+from qstore.localkv.caches.layout import unpack
 from qstore.localkv.interface import first_after
 from qstore.localkv.lock_state import LOCK_PREFIX
 from qstore.localkv.topics.layout import ENTRY_PREFIX, HEAD_PREFIX, entry_prefix
@@ -86,6 +87,13 @@ def topics(localkv: Reader) -> list[Record]:
         count, size = figures.get(entry_prefix(name), (0, 0))
         found.append({"name": name, "last_id": _id_in(as_text(value)), "entries": count, "size": size})
     return found
+
+
+def cached_json(localkv: Reader, key: str, most: int) -> bytes:
+    """Return the first bytes of the JSON in a compressed entry of a cache. It is empty if the entry is gone."""
+    entry = localkv.where("m.key = :key", key=key)
+    rows = fetch(entry, f"SELECT substr(value, 1, {2 * most}) {_from(entry)}")[1]
+    return unpack(bytes(rows[0][0]), most) if rows else b""
 
 
 def parts_of(prefix: str) -> list[str]:
