@@ -21,6 +21,7 @@ from qstore.contrib.pickles import OUTDATED, note_outdated
 from qstore.errors import LockLost, StoreBusy
 from qstore.localkv import LocalKvRepository, Lock
 from qstore.localkv.arguments import check_ttl
+from qstore.localkv.caches import eviction
 from qstore.localkv.lock_state import LOCK_PREFIX, let_expire, log
 from qstore.localkv.locks import ValueLock
 
@@ -54,6 +55,10 @@ class QstoreBackend(BytesBackend):
             size = str(arguments.get(name))  # the arguments can be text, or be meant for another back end
             if size.isdecimal() and int(size) > 0:
                 options[name] = int(size)
+        if arguments.get("max_size") and "max_size" not in options:
+            eviction.log.warning(
+                "the cache has no bound: expected whole bytes as max_size, found %r", arguments["max_size"]
+            )
         self._keys = Keyspace(prefix=arguments.get("prefix", "dogpile:"), **options)
         self._ttl = arguments.get("ttl") or None  # in the other back ends, 0 also means no expiry
         check_ttl(self._ttl)

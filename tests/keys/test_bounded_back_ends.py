@@ -53,3 +53,8 @@ def test_rate_limits_and_transactions_refuse_a_bound(kv, kv_engine):
         QstoreStorage(localkv=kv, max_size=MIB)
     with kv_engine.connect() as connection, pytest.raises(InvalidInput, match="on an engine"):
         QstoreCache(localkv=kv.within(connection), max_size=MIB)
+
+
+def test_dogpile_warns_of_a_max_size_that_it_ignores(kv, caplog):
+    make_region().configure("qstore", arguments={"localkv": kv, "max_size": "1MB"})
+    assert "has no bound" in caplog.text

@@ -3,9 +3,11 @@
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
+from typing import Annotated
 from unittest import mock
 
 import pytest
+from pydantic import BeforeValidator
 from sqlalchemy import make_url
 from sqlalchemy.orm import Session
 
@@ -117,3 +119,16 @@ def test_wrong_arguments_are_refused(kv, kv_engine):
         for field, call in calls.items():
             with pytest.raises(InvalidInput, match=field):
                 call()
+
+
+@only_sqlite
+def test_a_value_on_which_a_validator_fails_is_a_miss(kv):
+    kv.cache("prices", int, ttl=60).put("pear", 50)
+    assert kv.cache("prices", Annotated[str, BeforeValidator(lambda text: text.strip())], ttl=60).get("pear") is None
+
+
+@only_sqlite
+def test_a_computed_value_that_is_too_large_is_returned_with_a_warning(kv, caplog):
+    page = "x" * 2**18
+    assert kv.cache("pages", str, ttl=60, max_size=2**20).get_or_compute("/", lambda: page) == page
+    assert "each caller computes it" in caplog.text

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, Protocol, TypeVar
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import TypeAdapter
 
 from qstore.backends.database.errors import in_one_line
 from qstore.common.validation import Seconds, adapter_for
@@ -74,9 +74,10 @@ class Entries(Generic[T]):
         stored: bytes | None = yield self.kv.get(self.stored_key(key))
         if stored is None:
             return default
+        json = unpack(stored, self._largest_value())
         try:
-            return read(unpack(stored, self._largest_value()), self._adapter)
-        except ValidationError:
+            return read(json, self._adapter)
+        except Exception:  # noqa: BLE001  a validator can raise any error for a value of an older type
             return default
 
     def put(self, key: str, value: T) -> Operations[bool]:
@@ -96,10 +97,14 @@ class Entries(Generic[T]):
     def put_unless_busy(self, key: str, value: T) -> Operations[None]:
         """Store a computed value, which the caller can also use if that fails."""
         try:
-            yield from self.put(key, value)
+            is_stored = yield from self.put(key, value)
         except StoreBusy as error:
             text = "cannot store a value under %r. On SQLite, give caches a file of their own: %s"
             log.warning(text, self._prefix, in_one_line(error.__cause__ or error))
+            return
+        if not is_stored:  # with `wait`, the callers then take turns
+            text = "a value under %r has more than %d bytes, so each caller computes it"
+            log.warning(text, self._prefix, self._largest_value())
 
     def delete(self, key: str) -> Operations[bool]:
         """See `TypedCache.delete`."""
