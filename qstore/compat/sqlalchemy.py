@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -271,6 +272,21 @@ def savepoint_names(connection: Connection) -> list[str]:
 def may_be_flushing(session: Session) -> bool:
     """Whether a listener of a flush can be running. No public attribute tells. Without `_flushing`, always True."""
     return bool(getattr(session, "_flushing", True))
+
+
+def before_async_close(session: Session, function: Callable[[Session], None]) -> None:
+    """If an `AsyncSession` wraps a session, replace its `close`, so that it first calls a function with the session.
+
+    The original and its events run in a greenlet, which cannot see the exception that the caller is handling.
+    """
+    module = sys.modules.get("sqlalchemy.ext.asyncio")  # importing it needs the extra `async`
+    if module is not None and (outer := module.async_session(session)) is not None:
+        vars(outer).setdefault("close", partial(_close_async, outer, function))
+
+
+def _close_async(outer: Any, function: Callable[[Session], None]) -> Any:
+    function(outer.sync_session)
+    return type(outer).close(outer)
 
 
 @contextmanager

@@ -320,7 +320,7 @@ def test_flask_rows_are_not_lost_in_silence_at_a_sleep(site):
 
 
 def test_flask_view_is_warned_of_a_lost_send_unless_it_fails(site, caplog, monkeypatch):
-    monkeypatch.setattr("qstore.backends.commit_writes._warned_tasks", set())
+    monkeypatch.setattr("qstore.backends.forgotten_commits._warned_tasks", set())
     task = site.tasks.task(name="deliver")(lambda: None)
 
     @site.app.get("/<int:divisor>")

@@ -10,7 +10,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session
 
-from qstore.backends.commit_writes import NOT_SENT, SEND_LOST
+from qstore.backends.forgotten_commits import NOT_SENT, SEND_LOST
 from tests.support.application import Application, Note
 from tests.tasks.running import in_session
 
@@ -145,7 +145,7 @@ def test_a_session_that_is_closed_in_an_error_handler_warns(app, caplog):
 
 @pytest.fixture
 def lost(caplog, monkeypatch):
-    monkeypatch.setattr("qstore.backends.commit_writes._warned_tasks", set())
+    monkeypatch.setattr("qstore.backends.forgotten_commits._warned_tasks", set())
     return lambda: [each.args[0] for each in caplog.records if each.msg == SEND_LOST]
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, overload
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session, scoped_session
 
-from qstore.backends import commit_writes
+from qstore.backends import commit_writes, forgotten_commits
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.binds import Bind, CallerTransaction
 from qstore.calls.dependencies import check_calls
@@ -346,7 +346,7 @@ class Outgoing:
             return sent
         has_written = self.options.replace or any(call.is_new for call in sent)
         if has_written:
-            commit_writes.expect_commit(sync_session(transaction), self.tasks.stores.naming, self.name)
+            forgotten_commits.expect_commit(sync_session(transaction), self.tasks.stores.naming, self.name)
         return sent
 
     @contextmanager

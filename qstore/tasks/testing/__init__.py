@@ -14,7 +14,8 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session, scoped_session
 
 from qstore.backends.binds import CallerTransaction, write_for
-from qstore.backends.commit_writes import expect_no_commit, has_pending, write_pending
+from qstore.backends.commit_writes import has_pending, write_pending
+from qstore.backends.forgotten_commits import expect_no_commit
 from qstore.calls.ending import STORED_FOR, free_unique_keys
 from qstore.calls.parking import BATCH, Parked
 from qstore.calls.steps import Steps

@@ -72,7 +72,12 @@ def executed_lines(work):
     def trace(frame, *_):
         nonlocal lines
         if not frame.f_globals.get("__name__", "").startswith(
-            ("qstore.backends.commit_writes", "qstore.tasks.changes")
+            (
+                "qstore.backends.commit_writes",
+                "qstore.backends.forgotten_commits",
+                "qstore.backends.session_writes",
+                "qstore.tasks.changes",
+            )
         ):
             return None
         lines += 1

@@ -1,0 +1,75 @@
+"""What qstore keeps in `Session.info` about a transaction, for `commit_writes` and `forgotten_commits`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+from sqlalchemy.orm import Session, SessionTransaction
+
+Writer = Callable[[Session, list[Any]], object]
+"""A function that writes all values that were added with it, in the order in which they were added."""
+
+Prepare = Callable[[Session, list[Any]], Iterable[list[Any]]]
+"""A function that turns each value that was added with it into values for the writer, just before the write."""
+
+KEY = "qstore_commit_writes"
+
+
+@dataclass(slots=True)
+class Write:
+    """A write that waits for the commit."""
+
+    writer: Writer
+    value: Any
+    added_in: SessionTransaction | None
+    """The transaction or savepoint whose rollback drops the write. None after a commit of a held session."""
+    written_in: SessionTransaction | None = None
+    handled: BaseException | None = None
+    """The exception that the caller was handling when it added the write."""
+    prepare: Prepare | None = None
+    warning: str | None = None
+    has_failed: bool = False
+
+
+@dataclass(slots=True)
+class Send:
+    """A call that `send` has written in the transaction."""
+
+    task: str
+    added_in: SessionTransaction | None
+    handled: BaseException | None
+
+
+@dataclass(slots=True)
+class WriteLog:
+    """Writes that run in the order in which they were added."""
+
+    all: list[Write] = field(default_factory=list)
+    """The oldest first. The writes of the innermost savepoint are the last, so its end need not look at the others."""
+    written: int = 0
+    """How many writes at the start of `all` have run."""
+
+
+@dataclass(slots=True)
+class SessionWrites:
+    """The writes of one session."""
+
+    first: WriteLog = field(default_factory=WriteLog)
+    last: WriteLog = field(default_factory=WriteLog)
+    is_held: bool = False
+    is_writing: bool = False
+    unexplained: list[Write | Send] = field(default_factory=list)
+    """The writes for which no rollback or exception has given a reason to drop them."""
+
+
+def writes_of(session: Session) -> SessionWrites:
+    """Return the writes of a session. The first call creates the record."""
+    writes: SessionWrites = session.info.get(KEY) or session.info.setdefault(KEY, SessionWrites())
+    return writes
+
+
+def innermost_transaction(session: Session) -> SessionTransaction | None:
+    """Return the open savepoint of a session, or else its transaction."""
+    return session.get_nested_transaction() or session.get_transaction()
