@@ -21,7 +21,7 @@ from sqlalchemy import URL, Connection, create_engine
 
 from qstore import migrate
 from qstore.backends.database.ddl import commits_ddl
-from qstore.backends.database.errors import ERRORS, hide_passwords, in_one_line
+from qstore.backends.database.errors import ERRORS, in_one_line
 from qstore.backends.database.inspection import StoreState, inspect_store
 from qstore.backends.database.schema import correct_version_table, create_missing, create_tables, lost_revisions
 from qstore.backends.engines import open_engine
@@ -30,6 +30,7 @@ from qstore.backends.servers import is_of_server
 from qstore.backends.sqlite.probe import on_turso
 from qstore.backends.targets import read_file_name
 from qstore.backends.urls import of_file
+from qstore.common.passwords import hide_passwords
 from qstore.compat.alembic import Step, info_of, plan_options, replace_revision_map, running_command, step_of
 from qstore.errors import QstoreError
 from qstore.formats import ACTIVITY, ALL_FORMATS, FORMATS, LOCALKV_V2

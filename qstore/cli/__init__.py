@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from qstore.backends.database.errors import ERRORS, hide_passwords, in_one_line
+from qstore.backends.database.errors import ERRORS, in_one_line
 from qstore.cli import work
 from qstore.cli.group import create_app
 from qstore.common.escaping import escape
 from qstore.common.lazy import load_on_use
+from qstore.common.passwords import hide_passwords
 from qstore.errors import QstoreError, short_repr
 
 if TYPE_CHECKING:

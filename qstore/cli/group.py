@@ -10,7 +10,7 @@ from typer.core import TyperGroup
 from typing_extensions import override
 
 from qstore import __version__
-from qstore.backends.database.errors import hide_passwords
+from qstore.common.passwords import hide_passwords
 
 SECTIONS = {
     "Inspect": ("stats", "watch", "peek", "explain", "doctor", "web"),

@@ -6,7 +6,8 @@ import logging
 import threading
 import time
 
-from qstore.backends.database.errors import hide_passwords, in_one_line
+from qstore.backends.database.errors import in_one_line
+from qstore.common.passwords import hide_passwords
 from qstore.dashboard.request_context import Checkup
 from qstore.dashboard.source import Source
 from qstore.explore.doctor import examine

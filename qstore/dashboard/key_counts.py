@@ -8,7 +8,8 @@ import time
 from dataclasses import replace
 from typing import NamedTuple
 
-from qstore.backends.database.errors import hide_passwords, in_one_line
+from qstore.backends.database.errors import in_one_line
+from qstore.common.passwords import hide_passwords
 from qstore.dashboard.request_context import KeyCount, localkv_of
 from qstore.dashboard.source import Reachable, Source
 from qstore.explore.rows import key_usage

@@ -11,11 +11,12 @@ from sqlalchemy import URL, Connection, inspect, text
 
 from qstore.backends.binds import Bind, engine_of, reading
 from qstore.backends.database.dialect import has_one_writer
-from qstore.backends.database.errors import display_name, translating_errors, without_passwords
+from qstore.backends.database.errors import display_name, translating_errors
 from qstore.backends.database.inspection import inspect_store
 from qstore.backends.engines import open_application, open_engine
 from qstore.backends.targets import read_target
 from qstore.backends.urls import Target, is_directory, of_file, of_store
+from qstore.common.passwords import without_passwords
 from qstore.discovery.location import StoreLocation, with_unique_names
 from qstore.discovery.queue_names import (
     ListedStore,

@@ -12,7 +12,7 @@ from sqlalchemy import URL, Connection, Engine, Pool, create_engine, event
 from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.database.application_loop import with_pool
-from qstore.backends.database.errors import display_name, in_one_line, is_disconnect, without_passwords
+from qstore.backends.database.errors import display_name, in_one_line, is_disconnect
 from qstore.backends.database.event_loop import renew_in_other_loops, use_running_loop
 from qstore.backends.database.fork import Sockets, renew_pool_after_fork
 from qstore.backends.database.side_pools import new_pool
@@ -20,6 +20,7 @@ from qstore.backends.database.sockets import has_input, mysql_socket
 from qstore.backends.mysql.server import check_database
 from qstore.backends.mysql.settings import POOL_LEVEL, Timeouts
 from qstore.backends.sql import LOCK_TIMEOUT
+from qstore.common.passwords import without_passwords
 from qstore.compat.sqlalchemy import skip_reset_on_return
 from qstore.errors import BackendUnsupported, StoreBusy
 

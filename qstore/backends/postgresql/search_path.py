@@ -7,8 +7,8 @@ from typing import Any
 
 from sqlalchemy import URL, Engine, event
 
-from qstore.backends.database.errors import without_passwords
 from qstore.backends.postgresql.parameters import inherited_options
+from qstore.common.passwords import without_passwords
 from qstore.errors import FormatError
 from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
