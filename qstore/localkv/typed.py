@@ -8,12 +8,12 @@ from typing import Any, Generic, TypeVar
 from pydantic import TypeAdapter, ValidationError
 
 from qstore.backends.aio.binds import AsyncBind
-from qstore.backends.backend import backend_of
 from qstore.backends.binds import CallerTransaction
 from qstore.common.validation import Seconds, check_list, check_text
 from qstore.errors import InvalidType, UndecodableValue, short_repr
 from qstore.localkv.arguments import KEEP_EXPIRY, OWN_PREFIX
-from qstore.repository import AsyncRepository, awaited
+from qstore.repository import awaited
+from qstore.repository.connections import begin_writing, joins_transaction
 from qstore.repository.sequences import Operations, in_sequence
 from qstore.serialization import dump_typed
 from qstore.serialization.decoding import read, why_undecodable
@@ -113,7 +113,8 @@ class TypedKeys(Generic[T]):
         return dict(self._item(key, raw) for key, raw in found.items())
 
     def _update(self, key: str, function: Callable[[T | None], T], ttl: Seconds | None) -> Operations[T]:
-        yield self._take_write_lock()
+        if joins_transaction(self._kv):
+            yield begin_writing(self._kv)
         while True:
             old = yield self._kv.get(key)
             value = function(None if old is None else self._decode(key, old))
@@ -122,7 +123,8 @@ class TypedKeys(Generic[T]):
                 return value
 
     def _pop(self, key: str) -> Operations[T | None]:
-        yield self._take_write_lock()
+        if joins_transaction(self._kv):
+            yield begin_writing(self._kv)
         while True:
             raw = yield self._kv.get(key)
             if raw is None:
@@ -131,17 +133,6 @@ class TypedKeys(Generic[T]):
             is_deleted = yield self._kv.delete(key, if_value=raw)
             if is_deleted:
                 return value
-
-    def _take_write_lock(self) -> object:
-        """Take SQLite's write lock in the caller's transaction. With an async repository, the result is awaitable.
-
-        A transaction that has read first cannot wait for the lock, and cannot write after any other commit.
-        """
-        repository = self._kv._sync if isinstance(self._kv, AsyncRepository) else self._kv
-        database = repository._database
-        if database.is_callers and backend_of(database.engine).has_write_lock:
-            return database.write(lambda _: None)
-        return None
 
     def _stored_key(self, key: str) -> str:
         return self._prefix + check_text("key", key)

@@ -31,10 +31,15 @@ Join = Callable[[Any], Any]
 """A function that takes a repository, and returns a sync repository of the same store in one given transaction."""
 
 
-def begin_writing(repository: Repository[Any]) -> None:
-    """On SQLite, take the write lock for the caller's transaction, before it reads what it will change."""
-    if repository._database.dialect == "sqlite":
-        repository._database.write(lambda _: None)
+def begin_writing(repository: Repository[Any] | AsyncRepository) -> object:
+    """On SQLite, take the write lock for the caller's transaction. With an async repository, that is awaitable.
+
+    A transaction that has read first cannot wait for the lock, and cannot write after any other commit.
+    """
+    database = _sync_of(repository)._database
+    if database.dialect != "sqlite":
+        return None
+    return database.write(lambda _: None)
 
 
 def joins_transaction(repository: Repository[Any] | AsyncRepository) -> bool:
