@@ -16,6 +16,16 @@ IN_LIST = "IN (SELECT value FROM json_each(:ids))"
 """An IN clause for SQLite with the ids that `listed` binds, so that scattered ids need only one statement."""
 
 
+def is_transport(key: str) -> bool:
+    """Whether the queue whose ids are in the column `key` is a transport, which has groups and counts in seconds."""
+    return key == "seq"
+
+
+def is_localqueue(key: str) -> bool:
+    """Whether the queue whose ids are in the column `key` is a localqueue, which counts in milliseconds."""
+    return key == "id"
+
+
 def check_id(field: str, id: int) -> int:
     """Check the id of a message. `field`: the name of the argument, for the error."""
     return check_int(field, id, at_least=LOWEST_ID, at_most=HIGHEST_INTEGER)

@@ -14,6 +14,7 @@ from qstore.backends.mysql.sql import LIST_OF_IDS, by_bytes, by_id, for_update, 
 from qstore.backends.mysql.transaction import on_mysql
 from qstore.backends.sql import Statement, statement_of
 from qstore.errors import StoreBusy
+from qstore.queues.ids import is_transport
 
 _LOCK_GROUPS = Statement(f"SELECT g.group_id FROM {by_bytes('groups', 'g', 'group_id')} {for_update('g')}")
 
@@ -39,7 +40,7 @@ def try_lock(tx: Transaction, key: str, id: int) -> bool:
 
 def locked_among(tx: Transaction, key: str, ids: Sequence[int]) -> set[int]:
     """Lock the free messages, each after its group. Returns those that another transaction has locked."""
-    locked = _in_locked_groups(tx, ids) if key == "seq" else set()
+    locked = _in_locked_groups(tx, ids) if is_transport(key) else set()
     others = set(ids) - locked
     select = f"SELECT m.{key} FROM {by_id('messages', 'm', key)}"
     rows = tx.rows(statement_of(f"{select} {for_update('m')} SKIP LOCKED"), keys=listed(others))
@@ -64,7 +65,7 @@ def lock_rows(tx: Transaction, key: str, columns: str, table: str, ids: Sequence
     """
     rows = by_id(table, "m", key)
     keys = listed(sorted(ids))
-    if key == "seq" and table == "messages":
+    if is_transport(key) and table == "messages":
         groups = {group for (group,) in tx.rows(_GROUPS_OF_FIRST_MESSAGES, keys=keys)}
         tx.rows(_LOCK_GROUPS, keys=listed(sorted(groups)))
     if on_mysql(tx).has_snapshot:
@@ -90,7 +91,7 @@ def refresh(tx: Transaction, key: str, id: int, only_if_hidden: bool) -> bool:
         return True
     if only_if_hidden and tx.rows(statement_of(f"SELECT 1 FROM {{messages}} WHERE {key} = :id"), id=id):
         return True
-    column = "event" if key == "seq" else "payload_type"
+    column = "event" if is_transport(key) else "payload_type"
     reverse = statement_of(f"UPDATE {{messages}} SET {column} = reverse({column}) WHERE {key} = :id")
     changed = tx.change(reverse, id=id)
     if changed:

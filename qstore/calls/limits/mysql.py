@@ -23,6 +23,7 @@ from qstore.calls.parking import RESERVED_FOR, RESUMING
 from qstore.calls.steps.undos import UNDOS
 from qstore.calls.stored import CallId
 from qstore.calls.stores import CallStores, by_queue
+from qstore.queues.ids import is_transport
 
 _RESUMING_KEY = f"concat('{RESUMING}', :key)"
 _OF_CALL = "queue = :queue AND message_id = :id"
@@ -159,7 +160,7 @@ def _gets_lock(stores: CallStores, queue: str) -> str:
     """Return the condition that locks the message of the row `p`, unless another transaction has locked it."""
     id, [messages, groups] = stores.tables_of(queue, "messages", "groups")
     locks_message = f"(SELECT 1 FROM {messages} AS k WHERE k.{id} = p.message_id FOR UPDATE SKIP LOCKED) IS NOT NULL"
-    if id == "seq":  # a transport, in which the group is locked first
+    if is_transport(id):  # the group is locked first
         return f"""
             CASE WHEN (SELECT 1 FROM {groups}
                         WHERE group_id = (SELECT group_id FROM {messages} AS k WHERE k.seq = p.message_id)

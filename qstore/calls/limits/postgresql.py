@@ -22,6 +22,7 @@ from qstore.calls.parking import RESERVED_FOR, RESUMING
 from qstore.calls.steps.undos import UNDOS
 from qstore.calls.stored import CallId
 from qstore.calls.stores import CallStores, by_queue
+from qstore.queues.ids import is_transport
 
 _NOW = f"(SELECT {SERVER_NOW})"
 """The time, computed once, so that an index can look it up."""
@@ -182,7 +183,7 @@ def _oldest_waiters_sql(stores: CallStores, queue: str, starting: str, resuming:
     """
     id, [messages, groups] = stores.tables_of(queue, "messages", "groups")
     gets_lock = f"(SELECT 1 FROM {messages} AS k WHERE k.{id} = p.message_id FOR NO KEY UPDATE SKIP LOCKED) IS NOT NULL"
-    if id == "seq":  # a transport, in which the group is locked first
+    if is_transport(id):  # the group is locked first
         gets_lock = f"""
             CASE WHEN (SELECT 1 FROM {groups}
                         WHERE group_id = (SELECT group_id FROM {messages} AS k WHERE k.seq = p.message_id)
@@ -207,7 +208,7 @@ def _make_due(stores: CallStores, queue: str, name: str) -> str:
     """
     id, [messages, groups] = stores.tables_of(queue, "messages", "groups")
     woken = f"ARRAY(SELECT message_id FROM woken WHERE queue = '{queue}')"
-    if id == "seq":  # a transport
+    if is_transport(id):
         return f"""
         {name}_groups AS (
           UPDATE {groups} SET holder = NULL, until = NULL, parked_until = 0 WHERE group_id = ANY (ARRAY(

@@ -24,6 +24,7 @@ from qstore.calls.parking import HAS_DEPENDENCIES, RESERVED_FOR, RESUMING, is_as
 from qstore.calls.steps.undos import UNDOS
 from qstore.calls.stores import Table, of_calls
 from qstore.queues import states
+from qstore.queues.ids import is_localqueue
 from qstore.queues.internals import internals
 
 
@@ -175,7 +176,7 @@ class Starts(Table):
         cases = []
         for name in self._stores.names:
             key, [messages, side_table] = self._stores.tables_of(name, "messages", "given_back")
-            if key == "id":  # a localqueue
+            if is_localqueue(key):
                 state = states.in_localqueue(f"{sql.now} * 1000", states.given_back(sql, side_table))
             else:
                 state = states.in_transport(sql.now)

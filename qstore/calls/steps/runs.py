@@ -13,6 +13,7 @@ from contextlib import suppress
 from qstore.calls.stored import StepFailure, StoredCall
 from qstore.calls.stores import Table
 from qstore.errors import InvalidInput
+from qstore.queues.ids import is_transport
 
 
 class Runs(Table):
@@ -30,7 +31,7 @@ class Runs(Table):
         if failure is not None and not (failure.name + failure.error).isascii():
             failure = self._storable(failure)
         key, tables = self._stores.tables_of(call.queue, "messages", "dead_letters")
-        column = "event" if key == "seq" else "payload_data"
+        column = "event" if is_transport(key) else "payload_data"
         of_call = f"{key} = {sql.bigint(':id')}"
         for table in tables:
             # Read the message again: the task can have changed the objects in `call`, such as its headers.
