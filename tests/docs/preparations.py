@@ -72,5 +72,4 @@ PREPARATIONS: dict[str, Callable[[], None]] = {
     "mysql": mysql_server,
     "older-releases": data_directory,
     "postgresql": server,
-    "upgrading": data_directory,
 }

@@ -6,12 +6,15 @@ import re
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-__all__ = ["DOCS", "PAGES", "README", "ROOT", "RUNNABLE", "Block", "blocks_of", "blocks_to_run", "text_of"]
+__all__ = ["DOCS", "PAGES", "README", "ROOT", "RUNNABLE", "WIDTH", "Block", "blocks_of", "blocks_to_run", "text_of"]
 
 ROOT = Path(__file__).parent.parent.parent
 DOCS = ROOT / "docs"
 README = ROOT / "README.md"
 PAGES = [README, *sorted(DOCS.rglob("*.md"))]
+
+WIDTH = 88
+"""Characters of a line of code that the site shows beside its menus."""
 
 _BLOCK = re.compile(r'^( *)```(\w*)(?: title="([^"]+)")?\n(.*?)^\1```$', re.MULTILINE | re.DOTALL)
 
@@ -47,7 +50,7 @@ TUTORIAL = DOCS / "getting-started.md"
 CONTINUES = {
     *("application", "calls", "coming-from", "dashboard", "limits", "middleware", "migrations", "model-changes"),
     *("postgresql", "retries", "schedules", "slow-tasks", "sqlite", "tasks", "testing", "workers"),
-    *("older-releases", "upgrading", "workflows"),
+    *("older-releases", "workflows"),
 }
 """Pages that use the names of the tutorial's `shop.py`, with an empty database."""
 
