@@ -1,0 +1,10 @@
+"""A hook of MkDocs. The site does not contain the source, so it shows a link to a module as the module's path."""
+
+# ruff: noqa: INP001  MkDocs loads this file by its path
+
+import re
+
+
+def on_page_markdown(markdown: str, **_: object) -> str:
+    """Replace the links to modules in the text of a page."""
+    return re.sub(r"\[[^\]]+]\(\.\./(qstore/[\w/]+\.py)\)", r"`\1`", markdown)
