@@ -86,6 +86,7 @@ nav:
       - command-line.md
       - size-limits.md
       - guarantees.md
+      - sql.md
       - benchmarks.md
       - upgrading.md
       - older-releases.md
@@ -109,6 +110,13 @@ markdown_extensions:
   - pymdownx.superfences
   - toc:
       permalink: true
+
+hooks:
+  - docs/source_links.py
+
+exclude_docs: |
+  *.py
+  __pycache__/
 
 plugins:
   - search

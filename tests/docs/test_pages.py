@@ -9,10 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.manual import DOCS, PAGES, README, ROOT, blocks_of, text_of
-
-WIDTH = 88
-"""Characters of a line of code that the site shows beside its menus."""
+from tests.support.manual import DOCS, PAGES, README, ROOT, WIDTH, blocks_of, text_of
 
 
 @pytest.mark.parametrize("page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda page: page.stem)
