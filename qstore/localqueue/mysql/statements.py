@@ -1,6 +1,7 @@
 """The SQL of the queue on MySQL and MariaDB. `formats/postgresql.py` describes `ready` and `given_back`.
 
 Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
+`docs/sql.md` shows the main statements in full, as the database receives them.
 
 An UPDATE of one table evaluates its assignments from left to right, and each sees the new values of the earlier ones.
 Without the client flag FOUND_ROWS, it counts no row whose values stay the same. So a count of 0 needs a second look.

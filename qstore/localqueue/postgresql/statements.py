@@ -1,6 +1,7 @@
 """The statements of the queue on PostgreSQL.
 
 Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
+`docs/sql.md` shows the main statements in full, as the database receives them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The SQL of the transport on MySQL and MariaDB. `formats/postgresql.py` describes the columns of a group.
 
 Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
+`docs/sql.md` shows the main statements in full, as the database receives them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The SQL statements that claim messages of the transport on PostgreSQL, and count those that can be claimed.
 
 Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
+`docs/sql.md` shows the main statements in full, as the database receives them.
 
 The docstring of `statements.py` explains the expressions that are written for the query planner.
 """

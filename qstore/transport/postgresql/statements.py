@@ -1,6 +1,7 @@
 """The SQL statements that publish, ack and change messages of the transport on PostgreSQL.
 
 Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
+`docs/sql.md` shows the main statements in full, as the database receives them.
 
 `formats/postgresql.py` describes the tables. Claims are in `claims.py`.
 

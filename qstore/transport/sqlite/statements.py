@@ -1,6 +1,7 @@
 """The SQL statements of the transport for SQLite. Times are epoch seconds.
 
 Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
+`docs/sql.md` shows the main statements in full, as the database receives them.
 
 `messages` and `groups` are the tables of the format. `formats/group_schedule.py` describes the side table.
 """
