@@ -1,6 +1,8 @@
 """localkv.v2: a version for each key.
 
 It changes the format, so it lies outside `versions`, where `alembic upgrade heads` would run it.
+
+The tables are defined in `qstore/formats/`: in `localkv.py` for SQLite, in `postgresql.py` and in `mysql.py`.
 """
 
 from qstore.migrate.key_versions import add_versions, drop_versions

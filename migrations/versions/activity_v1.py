@@ -1,4 +1,7 @@
-"""activity.v1: attempts, totals, workers and pauses."""
+"""activity.v1: attempts, totals, workers and pauses.
+
+`qstore/formats/activity.py` defines the tables for SQLite and PostgreSQL, and `mysql.py` beside it for MySQL.
+"""
 
 from qstore.formats import ACTIVITY
 from qstore.migrate.steps import Migration, optional_step

@@ -1,4 +1,7 @@
-"""activity.v1.1: the calls that have ended, and the arguments of an attempt's call."""
+"""activity.v1.1: the calls that have ended, and the arguments of an attempt's call.
+
+`V1_1` in `qstore/formats/activity.py` defines the tables.
+"""
 
 from qstore.migrate.steps import Migration, optional_step
 

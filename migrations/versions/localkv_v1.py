@@ -1,4 +1,7 @@
-"""localkv.v1: the key-value store."""
+"""localkv.v1: the key-value store.
+
+The tables are defined in `qstore/formats/`: in `localkv.py` for SQLite, in `postgresql.py` and in `mysql.py`.
+"""
 
 from qstore.formats import LOCALKV
 from qstore.migrate.steps import Migration, step

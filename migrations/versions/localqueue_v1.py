@@ -1,4 +1,7 @@
-"""localqueue.v1: the queue with a visibility timeout."""
+"""localqueue.v1: the queue with a visibility timeout.
+
+The tables are defined in `qstore/formats/`: in `localqueue.py` for SQLite, in `postgresql.py` and in `mysql.py`.
+"""
 
 from qstore.formats import LOCALQUEUE
 from qstore.migrate.steps import Migration, step

@@ -1,4 +1,7 @@
-"""localqueue.v1.1: the side tables of the first release."""
+"""localqueue.v1.1: the side tables of the first release.
+
+`qstore/formats/v1_1.py` defines the tables.
+"""
 
 from qstore.formats import LOCALQUEUE
 from qstore.migrate.steps import Migration, step

@@ -1,4 +1,7 @@
-"""localqueue.v1.2: dead letters and the current side tables, for the stores of the first release."""
+"""localqueue.v1.2: dead letters and the current side tables, for the stores of the first release.
+
+The tables are defined in `qstore/formats/`: in `localqueue.py` for SQLite, in `postgresql.py` and in `mysql.py`.
+"""
 
 from qstore.formats import LOCALQUEUE
 from qstore.migrate.steps import Migration, step

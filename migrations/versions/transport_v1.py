@@ -1,4 +1,7 @@
-"""transport.v1: the FIFO queue in which one message of a group is in flight at a time."""
+"""transport.v1: the FIFO queue in which one message of a group is in flight at a time.
+
+The tables are defined in `qstore/formats/`: in `transport.py` for SQLite, in `postgresql.py` and in `mysql.py`.
+"""
 
 from qstore.formats import TRANSPORT
 from qstore.migrate.steps import Migration, step

@@ -1,4 +1,7 @@
-"""transport.v1.1: the side tables of the first release."""
+"""transport.v1.1: the side tables of the first release.
+
+`qstore/formats/v1_1.py` defines the tables.
+"""
 
 from qstore.formats import TRANSPORT
 from qstore.migrate.steps import Migration, step

@@ -1,4 +1,7 @@
-"""transport.v1.2: dead letters and the current side tables, for the stores of the first release."""
+"""transport.v1.2: dead letters and the current side tables, for the stores of the first release.
+
+The tables are defined in `qstore/formats/`: in `transport.py` for SQLite, in `postgresql.py` and in `mysql.py`.
+"""
 
 from qstore.formats import TRANSPORT
 from qstore.migrate.steps import Migration, step
