@@ -14,7 +14,7 @@ from qstore import migrate
 from tests.support.backends import TWINS
 
 ENTERED = {"__enter__": "__aenter__", "__exit__": "__aexit__"}
-NOT_COROUTINES = {"__init__", "open", "iter_prefix", "within", "name", "activity", "typed", "lock", "topic"}
+NOT_COROUTINES = {"__init__", "open", "iter_prefix", "within", "name", "activity", "typed", "lock", "topic", "cache"}
 """Names that are not coroutines. `open` and `iter_prefix` return an object for `async with` and `async for`."""
 
 each_pair = pytest.mark.parametrize(("sync", "twin"), TWINS.items(), ids=[kind.__name__ for kind in TWINS])
@@ -59,8 +59,8 @@ def test_an_async_method_has_the_same_arguments_and_return_type(sync: type, twin
             continue
         otherwise = [(r"\bBind\b", "AsyncBind"), (r"\bIterator\b", "AsyncIterator")]
         otherwise.append((r"\bCallerTransaction\b", "AsyncBind"))
-        if name in {"typed", "lock", "topic"}:
-            otherwise.append((r"^(TypedKeys|Lock|Topic|LocalQueueRepository)\b", r"Async\1"))
+        if name in {"typed", "lock", "topic", "cache"}:
+            otherwise.append((r"^(TypedKeys|TypedCache|Lock|Topic|LocalQueueRepository)\b", r"Async\1"))
         if name == "open":
             otherwise.append((r"^Self$", "Opening[Self]"))
         assert _signature(getattr(sync, name), *otherwise) == _signature(getattr(twin, ENTERED.get(name, name))), name
