@@ -95,7 +95,7 @@ def mount(
     # The first topic can come during a request, and SQLAlchemy forbids adding a listener while its event runs.
     if LOCALKV.name in mounted.stores:
         with suppress(BackendUnsupported):  # only topics and tasks need the listeners, and they raise this again
-            commit_writes.listen()
+            commit_writes.add_listeners()
     return mounted
 
 

@@ -69,14 +69,14 @@ def test_without_dispatch_no_listener_is_added_to_the_sessions_of_the_applicatio
     monkeypatch.delattr(Session, "dispatch")
     monkeypatch.setattr(compat, "listeners_of", imported_again()["listeners_of"])
     with mock.patch.object(event, "listen") as listen, refusal("SQLAlchemy", "dispatch"):
-        commit_writes.listen.__wrapped__()
+        commit_writes.add_listeners.__wrapped__()
     listen.assert_not_called()
 
 
 def test_without_dispatch_a_mount_works_and_only_a_topic_is_refused(monkeypatch, tmp_path):
     monkeypatch.delattr(Session, "dispatch")
     monkeypatch.setattr(compat, "listeners_of", imported_again()["listeners_of"])
-    monkeypatch.setattr(commit_writes, "listen", commit_writes.listen.__wrapped__)
+    monkeypatch.setattr(commit_writes, "add_listeners", commit_writes.add_listeners.__wrapped__)
     stores = qstore.mount(sqlalchemy.MetaData())
     kv = stores.localkv(sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.sqlite"))
     with refusal("SQLAlchemy", "dispatch"):

@@ -44,3 +44,24 @@ print(*(entry.value for entry in stores.localkv(engine).topic("news", str).subsc
 def test_each_commit_publishes_once(tmp_path, name, order):
     command = [sys.executable, "-c", PROGRAM, f"sqlite:///{tmp_path}/shop.sqlite", name, order]
     assert subprocess.check_output(command, text=True).split() == ["changed", "changed"]
+
+
+WITHOUT_TOPIC = """
+from sqlalchemy import MetaData, event
+from sqlalchemy.orm import Session
+import qstore
+
+class ReadOnlySession(Session):
+    def flush(self, objects=None):
+        raise AssertionError("a clean session does not flush")
+
+qstore.mount(MetaData())
+event.listen(ReadOnlySession, "before_commit", id)
+with ReadOnlySession() as session:
+    session.commit()
+    assert len(session.dispatch.before_commit) == 2
+"""
+
+
+def test_until_the_first_topic_the_listeners_of_a_mount_change_no_commit():
+    subprocess.run([sys.executable, "-c", WITHOUT_TOPIC], check=True)
