@@ -120,6 +120,25 @@ def test_a_subscriber_stays_in_the_database_that_a_listener_chooses(kv, kv_url, 
             assert next(entries).value == "own"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("kv_url", ["sqlite", POSTGRESQL], indirect=True)
+def test_a_waiting_subscriber_outlasts_a_listener_that_gets_no_token_for_a_while(kv, kv_url):
+    engine = create_engine(kv_url, poolclass=NullPool)
+    failures = []
+
+    @event.listens_for(engine, "do_connect")
+    def fetch_token(*_):
+        if failures:
+            raise failures.pop()
+
+    kv.topic("room", int).publish(1)
+    entries = LocalKvRepository(engine).topic("room", int).subscribe(after=0, wait=50)
+    assert next(entries).value == 1
+    failures += [RuntimeError("for the subscriber"), RuntimeError("for the watcher")]
+    kv.topic("room", int).publish(2)
+    assert next(entries).value == 2
+
+
 def test_a_quiet_topic_is_still_polled(kv, monkeypatch):
     monkeypatch.setattr(feed, "ACTIVE_FOR", 0)
     monkeypatch.setattr(feed, "PAUSE_PER_TOPIC", 0.05)

@@ -45,6 +45,8 @@ class Watch:
         self.page: Page | None = None
         self.must_read = False
         """Whether the watcher could not read, so that the subscribers read by themselves."""
+        self.has_failed = False
+        """Whether an error was the reason for that."""
         self._loop = loop
 
     def finish(self, page: Page | None, *, must_read: bool = False) -> None:
@@ -148,6 +150,7 @@ class TopicFeed:
     def wake_all(self, *, has_failed: bool) -> None:
         """Wake all subscribers without a page."""
         for watch in self._waiting.copy():
+            watch.has_failed = has_failed
             self._finish(watch, None, must_read=has_failed)
 
     def _take_urgent(self, now: float) -> set[Watch]:

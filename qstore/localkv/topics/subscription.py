@@ -52,6 +52,7 @@ class Subscription(Generic[E]):
         self._is_active = False
         """Whether the watcher has delivered the last page, so that more entries are likely."""
         self._reads_by_itself = True
+        self._watcher_has_failed = False
         self._schema: str | None = None
         """Where this subscriber's connections find the store. The first read asks, if the subscriber may wait."""
 
@@ -120,8 +121,10 @@ class Subscription(Generic[E]):
         """If the database is busy or unreachable, leave the next page to the watcher, which connects again."""
         try:
             yield
-        except (StoreBusy, OSError, *ERRORS) as error:
-            is_outage = isinstance(error, StoreBusy) or is_disconnect(error)
+        except Exception as error:
+            # A pool's listener that has also failed for the watcher can have an outage too, as when it fetches a token.
+            can_pass = isinstance(error, (OSError, *ERRORS)) or self._watcher_has_failed
+            is_outage = isinstance(error, StoreBusy) or (can_pass and is_disconnect(error))
             was_reached = self._database.engine.dialect.server_version_info is not None
             if not (self._wait and is_outage and was_reached):
                 raise
@@ -144,6 +147,7 @@ class Subscription(Generic[E]):
     def _page_of(self, watch: Watch) -> Page | None:
         self._is_active = watch.page is not None
         self._reads_by_itself = watch.must_read
+        self._watcher_has_failed = watch.has_failed
         return watch.page
 
     def _entries_of(self, page: Page | None) -> Iterator[E]:
