@@ -11,12 +11,15 @@ import random
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextvars import ContextVar, copy_context
 from secrets import token_hex
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
+from sqlalchemy.exc import DBAPIError
+
+from qstore.backends.database.cancellation import run_in_background
 from qstore.backends.database.errors import in_one_line, is_disconnect
 from qstore.common.validation import Seconds, check_text, seconds
 from qstore.errors import InvalidInput, LockLost, LockTimeout, QstoreError, StoreBusy
@@ -37,7 +40,6 @@ LONGEST_WAIT_FOR_TURN = 5.0
 For example, a subclass of the repository can put the tenant into each key.
 """
 
-R = TypeVar("R")
 Turn = TypeVar("Turn", threading.Lock, asyncio.Lock)
 
 _polling_turns: WeakValueDictionary[object, Any] = WeakValueDictionary()
@@ -73,9 +75,33 @@ class Hold:
         """Whether the key cannot have expired yet."""
         return time.monotonic() < self._valid_until
 
-    def as_owner(self, function: Callable[..., R], *args: object) -> R:
-        """Call a function with the owner's context variables, from which a pool's listener can take the tenant."""
-        return self._context.copy().run(function, *args)
+    def as_owner(self, write: Callable[[], bool]) -> bool:
+        """Run a write that returns whether the key has the token, with the owner's context variables.
+
+        A pool's listener can take the tenant from them. But a lock can outlast its request, whose variables then make
+        a listener fail. In that case, the write is repeated without them.
+        """
+        try:
+            return self._context.copy().run(write)
+        except (QstoreError, DBAPIError):
+            raise
+        except Exception:
+            has_token = write()
+            if not has_token:  # this can be another tenant's table
+                raise
+            return True
+
+    async def as_async_owner(self, write: Callable[[], Coroutine[Any, Any, bool]]) -> bool:
+        """As `as_owner`, for an async write."""
+        try:
+            return await self._context.copy().run(lambda: run_in_background(write()))
+        except (QstoreError, DBAPIError):
+            raise
+        except Exception:
+            has_token = await write()
+            if not has_token:
+                raise
+            return True
 
     def until_renewal(self) -> float:
         """Return the seconds until a third of the `ttl` has passed, or until a failed renewal is repeated."""

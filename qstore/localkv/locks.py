@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from functools import partial
 from typing import Self
 
-from qstore.backends.database.cancellation import finish_if_cancelled, run_in_background
+from qstore.backends.database.cancellation import finish_if_cancelled
 from qstore.errors import LockLost, QstoreError
 from qstore.localkv.lock_state import BaseLock, Hold, log, polling_pauses, waits_for_turn
 from qstore.localkv.renewal_threads import renewal_threads
@@ -49,7 +50,7 @@ class Lock(BaseLock):
         hold = self._hold_to_release()
         if hold is None:
             return
-        was_held = hold.as_owner(self._end, hold)
+        was_held = self._end(hold)
         if not was_held:
             hold.raise_lost()
 
@@ -108,7 +109,7 @@ class Lock(BaseLock):
             try:
                 with hold.connections.turn() as kv:
                     sent_at = time.monotonic()
-                    has_token = kv._renew(self._key, hold.value, self._ttl)
+                    has_token = hold.as_owner(partial(kv._renew, self._key, hold.value, self._ttl))
             except Exception as error:  # noqa: BLE001  it becomes the cause of LockLost
                 hold.note_failed_renewal(error)
             else:
@@ -122,7 +123,7 @@ class Lock(BaseLock):
         self._end_reservation(hold)
         try:
             with hold.connections.turn(is_last=True) as kv:
-                had_token: bool = kv.delete(self._key, if_value=hold.value)
+                had_token = hold.as_owner(partial(kv.delete, self._key, if_value=hold.value))
         except Exception as error:  # noqa: BLE001  the owner's work is done, and the key expires
             hold.note_failed_release(error)
             return was_valid
@@ -156,7 +157,7 @@ class AsyncLock(BaseLock):
         hold = self._hold_to_release()
         if hold is None:
             return
-        was_held = await finish_if_cancelled(self._end_as_owner(hold))
+        was_held = await finish_if_cancelled(self._end(hold))
         if not was_held:
             hold.raise_lost()
 
@@ -224,10 +225,6 @@ class AsyncLock(BaseLock):
             else:
                 hold.note_renewal(sent_at, has_token=has_token)
 
-    async def _end_as_owner(self, hold: Hold) -> bool:
-        ending: asyncio.Task[bool] = hold.as_owner(run_in_background, self._end(hold))
-        return await ending
-
     async def _end(self, hold: Hold) -> bool:
         was_valid = hold.is_valid
         hold.note_released()
@@ -237,7 +234,7 @@ class AsyncLock(BaseLock):
             await asyncio.wait([hold.renewals])
         try:
             async with hold.connections.async_turn(is_last=True) as kv:
-                had_token: bool = await kv.delete(self._key, if_value=hold.value)
+                had_token = await hold.as_async_owner(partial(kv.delete, self._key, if_value=hold.value))
         except Exception as error:  # noqa: BLE001  the owner's work is done, and the key expires
             hold.note_failed_release(error)
             return was_valid

@@ -66,4 +66,4 @@ def _of_process(_pid: int) -> RenewalThreads:
 
 
 def _start_thread(hold: Hold, renew: Renew) -> None:
-    threading.Thread(target=hold.as_owner, args=(renew, hold), name="qstore lock", daemon=True).start()
+    threading.Thread(target=renew, args=(hold,), name="qstore lock", daemon=True).start()

@@ -9,6 +9,7 @@ import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack
+from contextvars import ContextVar
 from typing import Any
 
 import pytest
@@ -291,3 +292,23 @@ assert [request.get() for request in requests] == [[None], [None]]
 def test_the_first_requests_succeed_if_gevent_patches_after_the_application_is_loaded(kv_url):
     pytest.importorskip("gevent", reason="the extra test-all contains it")
     subprocess.run([sys.executable, "-c", PATCHED_AFTER_LOADING, kv_url], check=True, timeout=60)
+
+
+def test_a_lock_outlasts_a_request_whose_variables_then_fail_a_listener(kv_engine, kv, renewed):
+    request: ContextVar[dict | None] = ContextVar("request", default=None)
+
+    @event.listens_for(kv_engine, "checkout")
+    def count_checkout(*_):
+        if (state := request.get()) is not None:
+            state["checkouts"] += 1
+
+    lock = LocalKvRepository(kv_engine).lock("report")
+    state = {"checkouts": 0}
+    token = request.set(state)
+    assert lock.acquire()
+    request.reset(token)
+    state.clear()
+    renewed.clear()
+    wait_until(lambda: len(renewed) > 1)
+    lock.release()
+    assert not kv.exists("qstore:lock:report")
