@@ -38,7 +38,7 @@ REQUESTS = Table(
 
 def effects_topic(tasks: qstore.Tasks, bind: Any) -> Any:
     """Return the topic that gets an entry with each row of `EFFECTS`. The entries outlast each history."""
-    return tasks.stores.localkv(bind).topic("effects", tuple[str, str], ttl=3650 * DAY)
+    return tasks.localkv(bind).topic("effects", tuple[str, str], ttl=3650 * DAY)
 
 
 @dataclass
