@@ -1,4 +1,4 @@
-"""What qstore keeps in `Session.info` about a transaction, for `commit_writes` and `forgotten_commits`."""
+"""The record of a transaction's writes in `Session.info`, for `commit_writes` and `forgotten_commits`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is particular to the drivers `mariadbconnector` and `mysqlconnector`."""
+"""URLs, forks and migrations with the drivers `mariadbconnector` and `mysqlconnector`."""
 
 import subprocess
 import sys
