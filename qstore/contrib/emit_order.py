@@ -21,13 +21,13 @@ from sqlalchemy.exc import SQLAlchemyError
 from qstore.errors import StoreBusy
 
 SLOW_FAILURE = 1.0
-"""If a publish fails after so many seconds, the waiting emits fail with it. After a quicker failure, each tries."""
+"""If a publish fails after so many seconds, the emits that have waited all that time fail with it."""
 
 LONGEST_DELIVERY = 5.0
 """Seconds for which an emit that serves its local clients can hold up the line."""
 
 LONGEST_PUBLISH = 30.0
-"""Seconds for which a publish without an answer can hold up the line. A pool has the same timeout."""
+"""Seconds for which a publish without an answer can hold up the line. Then all waiting emits try at once."""
 
 CHECK_INTERVAL = 1.0
 
@@ -39,6 +39,7 @@ class Place(Generic[Event]):
     """The place of one emit. `woken` is set when it has become the first of its line, or has left the line."""
 
     woken: Event
+    taken_at: float
     is_delivering: bool = True
     earlier_error: Exception | None = None
 
@@ -67,7 +68,7 @@ class _EmitLine(Generic[Event]):
         if outer is not None and outer in self._running:
             yield outer
             return
-        place = Place(self._new_event())
+        place = Place(self._new_event(), monotonic())
         try:
             _current_place.set(place)
             self._running.add(place)
@@ -90,9 +91,8 @@ class _EmitLine(Generic[Event]):
         try:
             yield
         except (StoreBusy, SQLAlchemyError, OSError) as error:
-            is_slow = monotonic() - started_at >= SLOW_FAILURE
-            if is_slow and place.earlier_error is None:  # otherwise, the line has gone on without this emit
-                self._fail_all(error)
+            if monotonic() - started_at >= SLOW_FAILURE:
+                self._share_error(error, started_at)
             raise
         finally:
             place.is_delivering = True  # an emit that shares the place can still be serving its clients
@@ -107,15 +107,17 @@ class _EmitLine(Generic[Event]):
             if first.is_delivering and seconds >= LONGEST_DELIVERY:
                 self._remove(first)
             elif seconds >= LONGEST_PUBLISH:
-                found = f"the database has not answered an earlier emit for {seconds:.0f} s"
-                self._fail_all(StoreBusy(f"{found}. This event was not stored: emit it again later"))
+                while self._places:
+                    self._places.popleft().woken.set()
 
-    def _fail_all(self, error: Exception) -> None:
+    def _share_error(self, error: Exception, started_at: float) -> None:
+        """Fail the emits that are as old as a failed publish. For a later one, the database can still be in time."""
         with self._lock:
-            while self._places:
+            while self._places and self._places[0].taken_at <= started_at:
                 place = self._places.popleft()
                 place.earlier_error = error
                 place.woken.set()
+            self._wake_first()
 
     def _remove(self, place: Place[Event]) -> None:
         with self._lock:

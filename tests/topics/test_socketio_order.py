@@ -62,7 +62,7 @@ class SyncServer(Server):
 
         self.manager = Manager(localkv=kv)
         self.connect(socketio.Server(async_mode="threading", client_manager=self.manager))
-        self.threads = ThreadPoolExecutor(4)
+        self.threads = ThreadPoolExecutor(5)
 
     def send(self, client, packet):
         super().send(client, packet)
@@ -153,16 +153,16 @@ def test_a_handler_that_hangs_within_an_emit_does_not_stop_the_other_emits(serve
     assert server.published() == ["second", "slow"]
 
 
-@pytest.mark.parametrize(("seconds", "shared"), [(0, None), (10, StoreBusy)])
-def test_the_waiting_emits_share_a_timeout_but_no_quick_failure(server, monkeypatch, seconds, shared):
+@pytest.mark.parametrize(("seconds", "shared"), [(0.5, None), (10, StoreBusy)])
+def test_only_the_emits_that_have_waited_for_all_of_a_timeout_share_it(server, monkeypatch, seconds, shared):
     server.first_error = StoreBusy("cannot connect")
     emits = start(server, "first", "second", "third")
     wait_until(lambda: server.publishes)
     monkeypatch.setattr(emit_order, "monotonic", lambda: seconds)
+    emits += start(server, "late", "later")
     server.may_go_on.set()
-    assert error_types(emits) == [StoreBusy, shared, shared]
-    server.submit("later").result(PATIENCE)
-    assert server.published() == (["later"] if shared else ["second", "third", "later"])
+    assert error_types(emits) == [StoreBusy, shared, shared, None, None]
+    assert server.published() == (["late", "later"] if shared else ["second", "third", "late", "later"])
 
 
 def test_emits_go_on_beside_a_publish_that_gets_no_answer(server, monkeypatch):
@@ -170,9 +170,9 @@ def test_emits_go_on_beside_a_publish_that_gets_no_answer(server, monkeypatch):
     _, *waiting = start(server, "first", "second", "third")
     wait_until(lambda: server.publishes)
     monkeypatch.setattr(emit_order, "monotonic", lambda: emit_order.LONGEST_PUBLISH)
-    assert error_types(waiting) == [StoreBusy] * 2
+    assert error_types(waiting) == [None] * 2
     server.submit("later").result(PATIENCE)
-    assert server.published() == ["later"]
+    assert sorted(server.published()) == ["later", "second", "third"]
 
 
 def test_close_waits_for_the_emits_that_were_not_cancelled(tmp_path):
