@@ -8,8 +8,12 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout
+from functools import cache
 from importlib.metadata import entry_points
 from pathlib import Path
+from typing import Any
+
+import typer.main
 
 import qstore
 
@@ -21,14 +25,20 @@ def imported_site() -> Path:
     return site
 
 
+@cache
+def _main_function() -> Any:
+    typer.main.get_command = cache(typer.main.get_command)  # otherwise, each call builds all commands again
+    [script] = entry_points(group="console_scripts", name="qstore")
+    return script.load()
+
+
 def command_line(arguments: list[str]) -> tuple[int, str, str]:
     """Run the command `qstore` in this process. Returns its exit code, output and errors."""
-    [script] = entry_points(group="console_scripts", name="qstore")
     output, errors, code = io.TextIOWrapper(io.BytesIO(), encoding="utf-8"), io.StringIO(), 0
     sys.argv = ["qstore", *arguments]
     with redirect_stdout(output), redirect_stderr(errors):
         try:
-            script.load()()
+            _main_function()()
         except SystemExit as ended:
             code = int(ended.code or 0)
     output.seek(0)

@@ -5,6 +5,7 @@ A release is observed first. Its file says which names and command lines the che
 
 from __future__ import annotations
 
+import gc
 import json
 import shlex
 import sys
@@ -37,6 +38,7 @@ def observe(release_site: Path, release: dict[str, Any] | None) -> dict[str, Any
 
 
 if __name__ == "__main__":
+    gc.set_threshold(50_000)  # as in the process of the tests
     warnings.simplefilter("ignore")  # an old name may warn that it is deprecated
     release_site, file, *earlier = map(Path, sys.argv[1:])
     file.write_text(json.dumps(observe(release_site, json.loads(earlier[0].read_text()) if earlier else None)))

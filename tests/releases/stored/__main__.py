@@ -5,6 +5,7 @@ The stores, `written.json` and `results.json` are in the working directory.
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 from pathlib import Path
@@ -54,6 +55,7 @@ def read(ways: list[Way], directory: Path, server: str) -> None:
 
 
 if __name__ == "__main__":
+    gc.set_threshold(50_000)  # as in the process of the tests
     imported_site()
     half, part, server = sys.argv[1:]
     {"write": write, "read": read}[half]([way for way in WAYS if way.part == part], Path.cwd(), server)
