@@ -13,6 +13,7 @@ from qstore.dashboard.pages import PAGES
 from tests.support import mysql, mysql_calls
 from tests.support.dashboard_calls import act, contents, text_of
 from tests.support.dashboard_pages import browsing, crawl
+from tests.support.marks import exhaustive
 from tests.support.mysql_views import copied, fill_file
 
 pytestmark = pytest.mark.mysql
@@ -96,8 +97,9 @@ def test_commands_about_calls(run, place):
     assert "succeeded" in run("calls PLACE default:2")
 
 
-def test_each_link_and_each_page_leads_somewhere(place):
-    pages = crawl(place)
+@pytest.mark.parametrize("every_link", [False, exhaustive(True)])
+def test_each_link_and_each_page_leads_somewhere(place, every_link):
+    pages = crawl(place, every_link=every_link)
     assert {"queue", "message", "dead-letters", "keys", "key", "confirm"} <= {it.partition("?")[0] for it in pages}
     with browsing(place) as visit:
         for page in PAGES.keys() - {"queue", "message", "call", "task", "key", "confirm"}:

@@ -12,6 +12,7 @@ from qstore import open_view, transfer
 from tests.support import mysql
 from tests.support.dashboard_pages import crawl
 from tests.support.filled_stores import shown
+from tests.support.marks import exhaustive
 from tests.support.mysql_calls import drain, fill_file, greet, tasks
 from tests.support.mysql_views import copied, same
 
@@ -80,8 +81,9 @@ def test_sql_views_are_empty_without_an_activity_store(views):
                 assert shape_of(view, name) == (shape_of(views[0], name)[0], 0)
 
 
-def test_each_link_of_the_dashboard_leads_somewhere(urls):
-    pages = {address.partition("?")[0] for address in crawl(urls[1])}
+@pytest.mark.parametrize("every_link", [False, exhaustive(True)])
+def test_each_link_of_the_dashboard_leads_somewhere(urls, every_link):
+    pages = {address.partition("?")[0] for address in crawl(urls[1], every_link=every_link)}
     assert {"calls", "call", "task", "limits", "schedules", "signals", "workers", "failures"} <= pages
 
 

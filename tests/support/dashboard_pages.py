@@ -97,13 +97,25 @@ def browsing(target, access="write", **options):
         yield visit
 
 
-def crawl(target, access="write", **options):
-    """Follow all links. Each must be relative, and lead to a page."""
-    pages, waiting = {}, ["./"]
+def arguments_of(address):
+    page, _, query = address.partition("?")
+    return {(page, argument) for argument in query.split("&")}
+
+
+def crawl(target, access="write", *, every_link=True, **options):
+    """Follow all links, or only those that give a page a new argument. Each must be relative, and lead to a page."""
+    pages = {}
+    waiting = ["./"]
+    tried_arguments = set()
     with browsing(target, access, **options) as visit:
         while waiting:
-            if (address := waiting.pop()) not in pages and address != "#main":
-                assert address.partition("?")[0] in {"./", *PAGES}
-                pages[address] = visit(address)
-                waiting += [link for link, _ in pages[address].links]
+            address = waiting.pop()
+            if address in pages or address == "#main":
+                continue
+            if not every_link and arguments_of(address) <= tried_arguments:
+                continue
+            tried_arguments |= arguments_of(address)
+            assert address.partition("?")[0] in {"./", *PAGES}
+            pages[address] = visit(address)
+            waiting += [link for link, _ in pages[address].links]
     return pages
