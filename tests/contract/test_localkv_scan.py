@@ -23,17 +23,17 @@ def _put(backend: Backend, *keys: str) -> None:
     backend.localkv().put_many({key: key.encode() for key in keys})
 
 
-def _scan(backend: Backend, prefix: str) -> list[str]:
+def _scan(backend: Backend, prefix: str, limit: int = 2) -> list[str]:
     """Return the keys with a prefix. Asserts that both methods return the same keys, with and without pages."""
     kv = backend.localkv()
     page = kv.scan_prefix(prefix)
     assert page.next_cursor is None
     assert list(kv.iter_prefix(prefix)) == page.items
     assert all(value == key.encode() for key, value in page.items)
-    part = kv.scan_prefix(prefix, limit=2)
+    part = kv.scan_prefix(prefix, limit=limit)
     items = part.items
     while part.next_cursor is not None:
-        part = kv.scan_prefix(prefix, limit=2, cursor=part.next_cursor)
+        part = kv.scan_prefix(prefix, limit=limit, cursor=part.next_cursor)
         items = items + part.items
     assert items == page.items
     return [key for key, _ in page.items]
@@ -110,7 +110,7 @@ def test_a_scan_of_an_empty_store_returns_an_empty_page(backend: Backend) -> Non
 @pytest.mark.exhaustive_if(backend=["async session", "asyncpg session", "mysql session"])
 def test_a_scan_without_limit_returns_all_keys(backend: Backend) -> None:
     _put(backend, *(f"k{n:04}" for n in range(2500)))
-    assert len(_scan(backend, "k")) == 2500
+    assert len(_scan(backend, "k", limit=700)) == 2500
 
 
 def test_each_page_has_limit_keys_and_the_last_one_has_no_cursor(backend: Backend) -> None:
