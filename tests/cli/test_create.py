@@ -11,6 +11,7 @@ from qstore import Naming, migrate
 from tests.support.command import lines, refused
 
 
+@pytest.mark.exhaustive_if(empty_engine="sqlite", prefix="qstore_")
 @pytest.mark.slow
 @pytest.mark.parametrize("prefix", ["qstore_", "jobs_"])
 def test_create_adds_each_store_beside_the_others(empty_engine: Engine, prefix: str, tmp_path: Path) -> None:

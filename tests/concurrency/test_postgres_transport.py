@@ -23,6 +23,7 @@ from tests.concurrency.postgres_load import Plan, end_a_session, run_workers
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 from tests.support.conditions import wait_until
+from tests.support.marks import exhaustive
 from tests.support.postgres_checks import Note, deadlocks, drained, faults, wrong_states
 from tests.support.processes import children
 from tests.support.seeds import seed_of
@@ -63,11 +64,12 @@ def claims(notes: list[Note]) -> int:
     return sum(note.what == "held" for note in notes)
 
 
-def test_eight_workers_on_six_engines_deliver_each_message_once_and_in_order(url: URL) -> None:
-    notes, states = run_load(url, Plan(claims=400))
+@pytest.mark.parametrize("claims_of_each", [160, exhaustive(400)])
+def test_eight_workers_on_six_engines_deliver_each_message_once_and_in_order(url: URL, claims_of_each: int) -> None:
+    notes, states = run_load(url, Plan(claims=claims_of_each))
     assert faults(notes) == Counter()
     assert states == []
-    assert claims(notes) >= 3000
+    assert claims(notes) >= 7.5 * claims_of_each
     assert deadlocks(url) == 0
 
 

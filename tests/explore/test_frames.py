@@ -30,6 +30,7 @@ from qstore import (
 )
 from qstore.explore.frames import Library
 from tests.support.looking import NOW
+from tests.support.marks import exhaustive
 
 pytestmark = pytest.mark.slow
 
@@ -282,7 +283,8 @@ print(rows, int(most) // 1024, round(time.monotonic() - before, 1))
 
 
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="needs /proc/self/status of Linux")
-def test_a_million_messages_fit_into_memory_and_chunks_need_little(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("chunk", "megabytes"), [(10_000, 150), exhaustive(pytest.param(0, 1500))])
+def test_a_million_messages_fit_into_memory_and_chunks_need_little(tmp_path: Path, chunk: int, megabytes: int) -> None:
     path = tmp_path / "transport.sqlite"
     TransportRepository.open(path).close()
     with closing(sqlite3.connect(path)) as writer:
@@ -292,14 +294,13 @@ def test_a_million_messages_fit_into_memory_and_chunks_need_little(tmp_path: Pat
             INSERT INTO messages (group_id, event) SELECT 'group-' || n % 1000, printf('{"id":"%032d","kind":"k"}', n)
             FROM n""")
         writer.commit()
-    for chunk, megabytes in ((0, 1500), (10_000, 150)):
-        done = subprocess.run(
-            [sys.executable, "-c", MILLION, str(path), str(chunk)],
-            capture_output=True,
-            text=True,
-            timeout=100,
-            check=True,
-        )
-        rows, used, _seconds = done.stdout.split()
-        assert int(rows) == 1_000_000
-        assert int(used) < megabytes, done.stdout
+    done = subprocess.run(
+        [sys.executable, "-c", MILLION, str(path), str(chunk)],
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=True,
+    )
+    rows, used, _seconds = done.stdout.split()
+    assert int(rows) == 1_000_000
+    assert int(used) < megabytes, done.stdout

@@ -103,8 +103,8 @@ def test_stores_in_another_database(engine: Engine) -> None:
         assert tables_of(other) == []
 
 
-@pytest.mark.exhaustive_if(store=["localkv", "localqueue"], way="create_all")
-@pytest.mark.exhaustive_if(store="activity")
+@pytest.mark.exhaustive_if(store="localkv", way="create_all")
+@pytest.mark.exhaustive_if(store=["localqueue", "activity"])
 @pytest.mark.slow
 @pytest.mark.parametrize("store", STORES)
 @pytest.mark.parametrize("way", ["upgrade", "create_all"])

@@ -23,7 +23,6 @@ pytestmark = pytest.mark.slow
 
 CALLS_IN_EACH_STATE = 2
 IN_CI = {
-    ("postgresql", "cancel", "sync", "rollback"),
     ("postgresql", "signal", "sync", "commit"),
     ("postgresql", "ack", "sync", "rollback"),
     ("postgresql", "localkv", "async", "commit"),

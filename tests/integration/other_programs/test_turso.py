@@ -32,6 +32,7 @@ from qstore import (
 )
 from qstore.backends.turso import connection as opened
 from tests.integration import turso_forks
+from tests.support.marks import exhaustive
 
 pytestmark = pytest.mark.slow
 
@@ -66,12 +67,12 @@ def test_a_turso_version_without_the_shared_index_is_refused(tmp_path: Path, mon
     LocalKvRepository.open(tmp_path, backend="turso").close()
 
 
-@pytest.mark.parametrize("end", ["_exit", "exit", "close"])
+@pytest.mark.parametrize("end", [exhaustive("_exit"), "exit", "close"])
 def test_a_forked_child_gets_an_error_and_does_no_harm(tmp_path: Path, end: str) -> None:
     _run(turso_forks.a_child_is_refused.__name__, tmp_path, end)
 
 
-@pytest.mark.parametrize("end", ["_exit", "exit"])
+@pytest.mark.parametrize("end", [exhaustive("_exit"), "exit"])
 def test_a_running_forked_child_does_not_block_other_processes(tmp_path: Path, end: str) -> None:
     _run(turso_forks.a_child_that_lives_on_keeps_nobody_out.__name__, tmp_path, end)
 
