@@ -111,19 +111,14 @@ class PoolShare:
 
     @asynccontextmanager
     async def async_turn(self, *, is_last: bool = False) -> AsyncIterator[Any]:
-        """As `turn`, for an async repository.
-
-        An async pool closes with its last user, so each lone user would log in for a single statement. It takes an idle
-        connection of the application instead, if nothing else is using the application's pool.
-        """
+        """As `turn`, for an async repository."""
         if not self._needs_pool:
             yield self._repository
             return
         turn = self._begin_turn(is_last=is_last)
-        is_lone = is_last and len(turn.shared.users) == 1
         try:
             async with turn.shared.turns:
-                yield self._repository if is_lone and _is_idle(engine_behind(self._repository)) else turn.repository
+                yield turn.repository
         finally:
             must_close = turn.shared.leave(turn)
             if must_close:
@@ -134,10 +129,6 @@ class PoolShare:
         if is_last:
             turn.shared.users.discard(self)
         return turn
-
-
-def _is_idle(engine: Engine) -> bool:
-    return isinstance(engine.pool, QueuePool) and engine.pool.checkedin() > 0 and engine.pool.checkedout() == 0
 
 
 def _pool_of(engine: Engine) -> _SharedPool:

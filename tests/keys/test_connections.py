@@ -101,20 +101,16 @@ def test_a_free_lock_opens_no_connection_after_the_first_time(kv_url):
 
 
 @on_servers
-def test_a_lone_async_lock_logs_in_only_if_the_application_uses_its_pool(kv_url):
+def test_the_release_of_an_async_lock_does_not_rely_on_an_idle_connection_of_the_application(kv_url):
+    """A request can take that connection first, or a firewall can have dropped it while the lock was held."""
+
     async def use_locks():
         engine = create_async_engine(async_url(make_url(kv_url)), pool_size=1, max_overflow=0)
         connections = Connections(engine.sync_engine)
-        lock = AsyncLocalKvRepository(engine).lock("report", wait=0)
-        for _ in range(3):
-            async with lock:
-                pass
-        assert len(connections.opened) == 1
-        assert await lock.acquire()
-        async with engine.connect():
-            await lock.release()
-        assert len(connections.opened) == 2
+        async with AsyncLocalKvRepository(engine).lock("report", wait=0):
+            pass
         await engine.dispose()
+        assert len(connections.opened) == 2
         assert connections.open == 0
 
     asyncio.run(use_locks())
