@@ -182,3 +182,13 @@ def test_repair_does_not_lower_a_restarted_sequence_that_its_role_cannot_select(
         owner.execute(f"REVOKE SELECT ON SEQUENCE {sequence} FROM {application.username}")
     qstore.migrate.repair(engine, naming=tasks.stores.naming)
     assert queue.send("second") >= 1000
+
+
+def test_purge_expired_needs_no_right_to_update(shop):
+    tasks, app, reader = shop
+    with postgres.connect(postgres.server().set(database=app.database)) as owner:
+        owner.execute(f"GRANT DELETE ON qstore_localkv_kv TO {reader.username}")
+        owner.execute(
+            "INSERT INTO qstore_localkv_kv (key, value, expires_at) SELECT n, '', 1 FROM generate_series(1, 2500) n"
+        )
+    assert tasks.stores.localkv(create_engine(reader, poolclass=NullPool)).purge_expired() == 2500
