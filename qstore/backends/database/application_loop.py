@@ -8,9 +8,10 @@ other work stays in the thread, so that it does not delay the application.
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from copy import copy
 from functools import partial
 from inspect import ismethod
@@ -77,6 +78,15 @@ def call_driver(connection: Connection, function: Callable[[], R]) -> R:
     return proxy.bridge.call(function) if isinstance(proxy, _Proxy) else function()
 
 
+def closing_lock(connection: Connection) -> AbstractContextManager[object]:
+    """Return a lock that keeps the end of the application's loop from closing a connection.
+
+    It is for a thread that uses the driver directly. The holder must not wait for the application's loop.
+    """
+    proxy: object = connection.connection.dbapi_connection
+    return proxy.bridge.closing_lock if isinstance(proxy, _Proxy) else nullcontext()
+
+
 def _running_loop() -> asyncio.AbstractEventLoop | None:
     with suppress(RuntimeError):
         return asyncio.get_running_loop()
@@ -105,6 +115,7 @@ class _Bridge:
             raise _LoopEnded
         self._engine = engine
         self._loop = loop
+        self.closing_lock = threading.Lock()
         self._open: set[PoolProxiedConnection] = set()
         self._calls: asyncio.Queue[tuple[Callable[[], Any], Future[Any]] | None] = asyncio.Queue()
         self._task = asyncio.run_coroutine_threadsafe(self._serve(), loop)
@@ -159,8 +170,9 @@ class _Bridge:
         return _ConnectionProxy(self, pooled)
 
     def _dispose(self) -> None:
-        while self._open:
-            self._open.pop().invalidate()
+        with self.closing_lock:
+            while self._open:
+                self._open.pop().invalidate()
         self._engine.dispose()
 
 

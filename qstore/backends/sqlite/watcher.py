@@ -7,12 +7,13 @@ import sqlite3
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, TypeVar
 
 from sqlalchemy import Connection
 from typing_extensions import override
 
+from qstore.backends.database.application_loop import closing_lock
 from qstore.backends.database.engine_watcher import EngineWatcher
 from qstore.backends.database.transaction import Row, StoreContext
 from qstore.backends.database.watcher import Watcher
@@ -42,6 +43,8 @@ class DataVersionWatcher(Watcher):
     _version: Any = None
     _changed_at = _woken_at = 0.0
     _first_interval = SHORTEST_INTERVAL
+    _closing_lock: AbstractContextManager[object] = nullcontext()
+    """sqlite3 can crash the process if another thread closes the connection during a statement."""
 
     @abstractmethod
     def cursor(self) -> Any:
@@ -61,9 +64,10 @@ class DataVersionWatcher(Watcher):
         while True:
             interval = min(max((now - self._changed_at) / 10, self._first_interval), LONGEST_INTERVAL)
             is_announced = self._change.acquire(timeout=min(interval, timeout))
-            cursor.execute("PRAGMA data_version")
             last = self._version
-            self._version = cursor.fetchone()
+            with self._closing_lock:
+                cursor.execute("PRAGMA data_version")
+                self._version = cursor.fetchone()
             now = time.monotonic()
             if is_announced or self._version != last:
                 self._changed_at = now
@@ -128,25 +132,29 @@ class HostEngineWatcher(DataVersionWatcher, EngineWatcher):
     def connect(self) -> Iterator[None]:
         with super().connect():
             self._plain = _direct_cursor(_prepared_connection(self._connection))
+            self._closing_lock = nullcontext() if self._plain is None else closing_lock(self._connection)
             try:
                 yield
             finally:
                 cursor = self._plain
                 self._plain = None
                 if cursor is not None:
-                    cursor.close()
+                    with self._closing_lock:
+                        cursor.close()
 
     @override
     def read(self, context: StoreContext, operation: Callable[..., R], *args: Any) -> R:
         if self._plain is None or _is_observed(self._connection):
             return super().read(context, operation, *args)
-        return operation(SQLiteTransaction(self._plain, context), *args)
+        with self._closing_lock:
+            return operation(SQLiteTransaction(self._plain, context), *args)
 
     @override
     def select(self, sql: str) -> Row:
         if self._plain is None or _is_observed(self._connection):
             return super().select(sql)
-        row: Row = self._plain.execute(sql).fetchall()[0]
+        with self._closing_lock:
+            row: Row = self._plain.execute(sql).fetchall()[0]
         return row
 
     @override

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from concurrent.futures import Future
 
 import pytest
 from sqlalchemy import AsyncAdaptedQueuePool, MetaData, event, text
@@ -101,6 +102,32 @@ def test_a_waiting_receive_is_woken_and_the_end_of_the_loop_closes_the_watchers_
         assert [each.payload for each in await waiting] == ["text"]
 
     application.run(receive)
+
+
+@pytest.mark.parametrize("application", ["sqlite+aiosqlite"], indirect=True)
+def test_the_end_of_the_loop_closes_no_connection_during_a_poll(application):
+    """sqlite3 can crash the process if a connection is closed while another thread executes a statement on it."""
+    polling = threading.Event()
+    closing = threading.Event()
+    was_closed_meanwhile = Future()
+
+    def prolong_first_poll(sql):
+        if sql == "PRAGMA data_version" and not polling.is_set():
+            polling.set()
+            was_closed_meanwhile.set_result(closing.wait(0.5))
+
+    @event.listens_for(application.engine.pool, "connect")
+    def trace(connection, _):
+        connection.run_async(lambda driver: driver.set_trace_callback(prolong_first_poll))
+
+    event.listen(application.engine.pool, "invalidate", lambda *_: closing.set())
+
+    async def receive():
+        while not polling.is_set():
+            await application.queue.receive(wait=0.05)
+
+    application.run(receive)
+    assert not was_closed_meanwhile.result(30)
 
 
 @pytest.mark.postgresql
