@@ -1,6 +1,7 @@
 """Async tasks with eager asyncio tasks, and under the cancellations of anyio and of an event loop that ends."""
 
 import asyncio
+import gc
 from contextlib import contextmanager
 
 import anyio
@@ -128,7 +129,8 @@ def test_a_cancellation_of_the_workers_own_asyncio_tasks_is_no_error_of_a_step(a
     assert (app.calls, state_of(app, sent)) == (["hotel", "hotel"], "succeeded")
 
 
-@pytest.mark.timing  # the loop can end while the worker is still opening a connection
+@pytest.mark.timing
+@pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 @pytest.mark.parametrize("cleanup_fails", [False, True])
 def test_the_end_of_the_event_loop_returns_a_running_call_to_its_queue(app, monkeypatch, cleanup_fails):
     monkeypatch.setattr("qstore.worker.async_worker.CANCELLATION_TIME", 60)
@@ -158,5 +160,6 @@ def test_the_end_of_the_event_loop_returns_a_running_call_to_its_queue(app, monk
 
     sent = book.send(app.engine)
     asyncio.run(main())
+    gc.collect()  # the loop can end while the worker is still opening a connection, which nobody closes then
 
     assert (app.calls, state_of(app, sent)) == ([], "queued")
