@@ -107,10 +107,15 @@ def test_the_release_of_an_async_lock_does_not_rely_on_an_idle_connection_of_the
     async def use_locks():
         engine = create_async_engine(async_url(make_url(kv_url)), pool_size=1, max_overflow=0)
         connections = Connections(engine.sync_engine)
-        async with AsyncLocalKvRepository(engine).lock("report", wait=0):
+        lock = AsyncLocalKvRepository(engine).lock("report", wait=0)
+        async with lock:
             pass
-        await engine.dispose()
         assert len(connections.opened) == 2
+        assert await lock.acquire()
+        async with engine.connect():
+            await lock.release()
+        assert len(connections.opened) == 3
+        await engine.dispose()
         assert connections.open == 0
 
     asyncio.run(use_locks())
