@@ -160,6 +160,6 @@ def test_the_end_of_the_event_loop_returns_a_running_call_to_its_queue(app, monk
 
     sent = book.send(app.engine)
     asyncio.run(main())
-    gc.collect()  # the loop can end while the worker is still opening a connection, which nobody closes then
+    gc.collect()  # if the loop ends while the worker opens a connection, the garbage collector closes that connection
 
     assert (app.calls, state_of(app, sent)) == ([], "queued")
