@@ -13,6 +13,7 @@ pytestmark = pytest.mark.slow
 
 FIRST_STORED_BY = "07eb86d2"
 TOPICS_FIRST_STORED_BY = "133b608f"
+BOUNDED_CACHES_FIRST_STORED_BY = "d556072b"
 
 DATABASES = [
     "sqlite",
@@ -33,7 +34,9 @@ def test_keys_and_calls_of_a_release_hold(
         url = engine.url.render_as_string(hide_password=False)
         cache_url = url.replace("shop.sqlite", "cache.sqlite")
         arguments = [url, cache_url]
-        if RELEASES.index(release) >= RELEASES.index(TOPICS_FIRST_STORED_BY):
+        if RELEASES.index(release) >= RELEASES.index(BOUNDED_CACHES_FIRST_STORED_BY):
+            arguments.append("--bounded-caches")
+        elif RELEASES.index(release) >= RELEASES.index(TOPICS_FIRST_STORED_BY):
             arguments.append("--topics")
         run_with(release_site, "tests.releases.stored.keys_and_calls", "fill", *arguments, cwd=tmp_path)
         run_with(checkout_site, "tests.releases.stored.keys_and_calls", "use", *arguments, cwd=tmp_path)

@@ -24,6 +24,7 @@ RELEASES = [
     "1878be91",  # 0.7.0
     "07eb86d2",  # 0.8.0
     "133b608f",  # 0.9.0
+    "d556072b",  # 0.10.0
 ]
 """The commit of each release. All tests of this folder run for each of them."""
 

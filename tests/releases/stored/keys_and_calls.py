@@ -2,6 +2,7 @@
 
 Run `python -m tests.releases.stored.keys_and_calls fill URL CACHE_URL` with a release, then `use` with the checkout.
 Append `--topics` for the new stored data of 0.9.0: topics, moving and sliding windows, and hashed keys.
+Append `--bounded-caches` instead to add the bounded caches of 0.10.0 too.
 """
 
 from __future__ import annotations
@@ -153,8 +154,33 @@ class ShopWithTopics(Shop):
         return [entry.value.owner for entry in self.topic.subscribe(after=entry_id, wait=0)]
 
 
+class ShopWithBoundedCaches(ShopWithTopics):
+    """The application also has a typed cache, and a back end with `max_size`."""
+
+    def __init__(self, url: str, cache_url: str) -> None:
+        super().__init__(url, cache_url)
+        self.cached_carts = self.kv.cache("carts", list[Cart], ttl=DAY)
+        self.pages = QstoreCache(url=cache_url, prefix="bounded:", max_size=2**24)
+
+    def fill(self) -> None:
+        metadata.create_all(self.engine)
+        self.cached_carts.put("plain", [CART])
+        self.cached_carts.put("compressed", [CART] * 100)
+        self.pages.set_many(CACHED, DAY)
+        super().fill()  # last, because it ends the process
+
+    def use(self) -> None:
+        expect("a typed cache", self.cached_carts.get("plain"), [CART])
+        expect("a compressed entry", self.cached_carts.get("compressed"), [CART] * 100)
+        expect("a bounded back end", self.pages.get_dict(*CACHED), CACHED)
+        expect("cleared entries", self.cached_carts.clear(), 2)
+        super().use()
+
+
+SHOPS = {"--topics": ShopWithTopics, "--bounded-caches": ShopWithBoundedCaches}
+
 if __name__ == "__main__":
     imported_site()
     half, url, cache_url, *options = sys.argv[1:]
-    shop = ShopWithTopics(url, cache_url) if "--topics" in options else Shop(url, cache_url)
+    shop = SHOPS[options[0]](url, cache_url) if options else Shop(url, cache_url)
     {"fill": shop.fill, "use": shop.use}[half]()
