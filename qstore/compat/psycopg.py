@@ -31,3 +31,9 @@ def cursor_parts() -> CursorParts | None:
     except ImportError:
         return None
     return CursorParts(execute, error_from_result) if hasattr(psycopg.Connection, "wait") else None
+
+
+def clear_notification_backlog(connection: Any) -> None:
+    """Drop the notifications that psycopg 3.2.4 to 3.2.9 keep for `notifies()`, even if a handler receives them."""
+    if backlog := getattr(connection, "_notifies_backlog", None):
+        backlog.clear()

@@ -3,6 +3,7 @@
 import asyncio
 import sqlite3
 import threading
+from collections import deque
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -18,12 +19,14 @@ from qstore.backends.database.sockets import mysql_socket
 from qstore.backends.mysql import outages
 from qstore.backends.mysql.engine import note_answer, seems_alive
 from qstore.backends.postgresql.engine import _is_closed_by_server
+from qstore.backends.postgresql.listener import Listener
+from qstore.backends.postgresql.notifier import QUEUES
 from qstore.backends.postgresql.opened_database import OpenedPostgreSQLDatabase
 from qstore.backends.sqlite.async_engine import threaded_connection
 from qstore.backends.turso.dbapi import Connection
 from qstore.compat import psycopg as compat_psycopg
 from tests.compat.refusals import refusal
-from tests.support import mysql
+from tests.support import mysql, postgres
 
 
 @pytest.mark.mysql
@@ -126,6 +129,33 @@ def test_without_the_parts_of_a_cursor_an_opened_store_uses_sqlalchemy(url, name
     with LocalKvRepository.open(url) as kv:
         assert not isinstance(kv._database, OpenedPostgreSQLDatabase)
         assert [kv.increment("count"), kv.increment("count")] == [1, 2]
+
+
+def notify_listener(url, driver):
+    """Let a listener's connection receive a notification during a statement. Return whether the listener noted it."""
+    listener = Listener(create_engine(url.set(drivername="postgresql+psycopg")))
+    listener._driver = driver
+    driver.add_notify_handler(listener._on_psycopg_notification)
+    driver.execute(f"LISTEN {QUEUES.name}")
+    driver.execute(f"NOTIFY {QUEUES.name}")
+    return listener._of_queues.has_news
+
+
+@pytest.mark.postgresql
+def test_a_listener_leaves_no_notification_in_the_backlog_of_psycopg(url):
+    with postgres.connect(url) as driver:
+        driver._notifies_backlog = deque()
+        driver.add_notify_handler(driver._notifies_backlog.append)  # as psycopg 3.2.4 to 3.2.9 do
+        assert notify_listener(url, driver)
+        assert not driver._notifies_backlog
+
+
+@pytest.mark.postgresql
+@pytest.mark.slow
+def test_without_the_backlog_of_psycopg_a_listener_is_still_notified(rename, url):
+    rename("psycopg._connection_base", "_notifies_backlog")
+    with postgres.connect(url) as driver:
+        assert notify_listener(url, driver)
 
 
 def test_without_the_thread_of_aiosqlite_it_is_still_a_daemon(rename):
