@@ -55,6 +55,23 @@ def test_unique_finds_a_call_that_is_newer_than_the_snapshot(ledger, session, wr
     assert ledger.notes() == [expected]
 
 
+def test_with_snapshot_isolation_a_refused_unique_send_advises_read_committed(ledger, write):
+    if not mysql.rows(ledger.url, "SHOW VARIABLES LIKE 'innodb_snapshot_isolation'"):
+        pytest.skip("only MariaDB has innodb_snapshot_isolation")
+
+    def send_after_a_worker_has_run_the_call(isolation_level):
+        write(ledger.engine, "first", unique="key")
+        with Session(ledger.engine.execution_options(isolation_level=isolation_level)) as session:
+            session.execute(text("SET innodb_snapshot_isolation = ON"))
+            take_snapshot(session)
+            ledger.drain()
+            return write(session, "second", unique="key")
+
+    with pytest.raises(StoreBusy, match=r"READ COMMITTED.*error 1020"):
+        send_after_a_worker_has_run_the_call("REPEATABLE READ")
+    assert send_after_a_worker_has_run_the_call("READ COMMITTED").is_new
+
+
 @pytest.mark.parametrize("replace", [False, True])
 def test_unique_sends_again_if_the_call_in_the_snapshot_has_run(ledger, session, write, replace):
     write(ledger.engine, "first", unique="key", replace=replace)
