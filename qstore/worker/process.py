@@ -170,7 +170,7 @@ def _handle(number: int, frame: FrameType | None) -> None:
         if not process.ignores_further_signals:
             for second_signal in SIGNALS:
                 signal.signal(second_signal, signal.SIG_DFL)
-        for listener in tuple(process.listeners):
+        for listener in list(process.listeners):
             if listener.received is None:
                 listener.received = number, frame
                 listener.stop()
