@@ -1,0 +1,91 @@
+"""Refuses the rows of SQLModel that a commit has expired.
+
+pydantic reads a model's `__dict__`, and so writes such a row as `{}`. Reading the JSON back does not show the loss,
+because a table model validates nothing.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from dataclasses import fields, is_dataclass
+from functools import lru_cache
+from itertools import chain, repeat
+from typing import Any
+
+from pydantic import BaseModel
+from sqlalchemy import inspect
+
+from qstore.errors import InvalidInput
+
+_SCALARS = frozenset([str, int, float, bool, type(None)])
+
+
+def refuse_expired_rows(field: str, value: Any) -> None:
+    """Raise InvalidInput, for the argument `field`, if a value is or contains a row that is expired as a whole.
+
+    Each send runs this. So it searches level by level, takes all parts of one class at once, and calls no Python
+    function for an ordinary value.
+    """
+    if "sqlmodel" not in sys.modules:
+        return
+    level = [value]
+    seen: set[int] = set()
+    while level:
+        below: list[Any] = []
+        for kind in set(map(type, level)) - _SCALARS:
+            parts: list[Any] = []
+            for part in level:
+                if type(part) is kind and id(part) not in seen:
+                    parts.append(part)
+            seen.update(map(id, parts))
+            if _is_table_model(kind):
+                _refuse_expired(field, parts)
+            if issubclass(kind, dict):
+                below += chain.from_iterable(map(dict.values, parts))
+            elif issubclass(kind, (list, tuple, set, frozenset, deque)):
+                below += chain.from_iterable(parts)
+            for name in _model_fields(kind):  # `getattr` would load a row, or warn of a deprecated field
+                below += map(dict.get, map(vars, parts), repeat(name))
+            for name in _other_attributes(kind):
+                below += map(getattr, parts, repeat(name), repeat(None))
+        level = below
+
+
+def _refuse_expired(field: str, rows: list[Any]) -> None:
+    for row in rows:
+        kind: type = type(row)
+        if vars(row).keys() >= _model_fields(kind):  # a `model_copy` expires with its row, but keeps its values
+            continue
+        state = inspect(row, raiseerr=False)
+        if state is not None and state.expired:
+            found = f"found an expired {kind.__name__}, as after a commit"
+            advice = "Call session.refresh(row) first, or create the session with expire_on_commit=False"
+            raise InvalidInput(field, f"expected a row whose attributes are loaded, {found}. {advice}")
+
+
+@lru_cache(maxsize=1000)
+def _is_table_model(kind: type) -> bool:
+    return issubclass(kind, BaseModel) and _is_mapped(kind)
+
+
+@lru_cache(maxsize=1000)
+def _model_fields(kind: type) -> frozenset[str]:
+    """Return the names of the declared fields in the JSON of a model."""
+    if not issubclass(kind, BaseModel):
+        return frozenset()
+    return frozenset(name for name, field in kind.model_fields.items() if not field.exclude)
+
+
+@lru_cache(maxsize=1000)
+def _other_attributes(kind: type) -> list[str]:
+    """Return the attribute with a model's additional fields, or the names of a dataclass's fields."""
+    if issubclass(kind, BaseModel) and kind.model_config.get("extra") == "allow":
+        return ["__pydantic_extra__"]
+    if is_dataclass(kind) and not _is_mapped(kind):  # pydantic itself loads the fields of a mapped dataclass
+        return [field.name for field in fields(kind)]
+    return []
+
+
+def _is_mapped(kind: type) -> bool:
+    return inspect(kind, raiseerr=False) is not None
