@@ -1,0 +1,110 @@
+"""Several asyncio tasks use one session or connection at the same time."""
+
+import asyncio
+from contextlib import asynccontextmanager, contextmanager
+
+import pytest
+from sqlalchemy import event, select
+from sqlalchemy.ext.asyncio import AsyncSession
+
+import qstore
+from qstore.compat.sqlalchemy import await_only
+from tests.tasks.kinds import mysql_in_ci
+
+
+@asynccontextmanager
+async def transaction(app, kind="session"):
+    async with app.async_engine() as engine, asyncio.timeout(60):
+        bind = AsyncSession(engine) if kind == "session" else engine.connect()
+        async with bind:
+            await bind.execute(select(1))
+            yield bind
+            await bind.commit()
+
+
+@mysql_in_ci("app")
+@pytest.mark.parametrize("kind", ["session", "connection"])
+def test_gathered_sends_with_one_unique_key_run_one_call(app, kind):
+    once = app.recorder().options(unique="ada")
+
+    async def request():
+        async with transaction(app, kind) as bind:
+            await asyncio.gather(*(once.send(bind, number) for number in range(6)))
+
+    asyncio.run(request())
+    app.drain()
+    assert app.calls == [0]
+
+
+def test_gathered_operations_on_calls_and_keys_run_in_their_order(app):
+    once = app.recorder().options(unique="ada")
+    first = once.send(app.engine, "first")
+
+    async def request():
+        async with transaction(app) as session:
+            return await asyncio.gather(
+                app.tasks.cancel(session, first),
+                app.tasks.stores.localkv(session).put("cart", b"apple"),
+                once.send(session, "second"),
+                app.tasks.status(session, first),
+            )
+
+    *_, status = asyncio.run(request())
+    assert status.state == "cancelled"
+    app.drain()
+    assert app.calls == ["second"]
+
+
+def test_a_middleware_can_use_the_session_of_the_send(app):
+    record = app.recorder()
+    audit = app.recorder(name="audit")
+
+    class Audit(qstore.Middleware):
+        def __init__(self, session):
+            self.session = session
+
+        @contextmanager
+        def around_send(self, sending):
+            if sending.kind == "record":
+                await_only(audit.send(self.session, "awaited"))
+                await_only(asyncio.create_task(audit.send(self.session, "in a task")))
+            yield
+
+    async def request():
+        async with transaction(app) as session:
+            app.tasks.add_middleware(Audit(session))
+            await asyncio.gather(record.send(session, 1), record.send(session, 2))
+
+    asyncio.run(request())
+    app.drain()
+    assert app.calls == ["awaited", "in a task", 1, "awaited", "in a task", 2]
+
+
+def test_a_listener_can_use_the_session_of_the_send(app):
+    record = app.recorder()
+
+    async def request():
+        async with transaction(app) as session:
+            kv = app.tasks.stores.localkv(session)
+            engine = session.bind.sync_engine
+            event.listen(engine, "before_execute", lambda *_: await_only(kv.put("seen", b"1")), once=True)
+            await record.send(session, "sent")
+
+    asyncio.run(request())
+    assert app.stored_keys() == ["seen"]
+
+
+def test_a_drained_task_can_gather_sends(app):
+    once = app.recorder().options(unique="ada")
+
+    @app.task()
+    async def fan_out(session: AsyncSession) -> None:
+        await asyncio.gather(*(once.send(session, number) for number in range(3)))
+
+    async def drain():
+        async with transaction(app) as session:
+            await fan_out.send(session)
+            await app.tasks.drain(session)
+
+    asyncio.run(drain())
+    assert app.calls == [0]
