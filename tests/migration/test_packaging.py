@@ -133,3 +133,14 @@ def test_installed_package_needs_no_extra_and_installs_no_test_tool(installed: P
     for name in ("pytest", "hypothesis", "pandas", "typer", "aiosqlite", "psycopg"):
         assert name not in listed
     run(installed, "-m", "pip", "check", "--disable-pip-version-check", cwd=tmp_path)
+
+
+def test_python_that_is_started_in_the_source_tree_finds_the_revisions(installed: Path, built: Path) -> None:
+    script = """
+import qstore
+qstore.LocalKvRepository.open("data").close()
+print(qstore.migrate.version_location())
+"""
+    source = built.parent / "source"
+    location = run(installed, "-c", script, cwd=source).strip()
+    assert Path(location) == source / "migrations" / "versions"
