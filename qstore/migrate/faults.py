@@ -13,9 +13,10 @@ from qstore.backends.database.schema import (
     lost_revisions,
 )
 from qstore.errors import FormatError
-from qstore.formats import later_tables, revisions_by_id
+from qstore.formats import Format, later_tables, revisions_by_id
 from qstore.formats.naming import NATIVE, Naming
 from qstore.migrate.id_sequences import IdSequence, sequence_behind
+from qstore.migrate.wrong_columns import ADVICE, wrong_columns
 
 
 class Note(NamedTuple):
@@ -47,6 +48,10 @@ def faults_of(connection: Connection, naming: Naming, store: str) -> Iterator[No
     except FormatError as error:
         yield Note(naming, None, str(error))
         return
+    column_fault = fault_of_columns(connection, naming, state.format) if state.exists else None
+    if column_fault:
+        yield column_fault
+    can_read_rows = state.is_complete and not column_fault  # a query can fail on a wrong type
     if not state.exists:
         if find_earlier_naming(connection, naming, store) == NATIVE:
             yield Note(
@@ -64,16 +69,25 @@ def faults_of(connection: Connection, naming: Naming, store: str) -> Iterator[No
         missing = ", ".join(sorted({*state.missing, *state.missing_extras, *(naming.name(store, it) for it in lost)}))
         what = f"the tables, indexes or triggers {missing} are missing; migrate.upgrade creates them"
         yield Note(naming, store, what, "repair")
-    elif differences := count_differences(connection, naming, store):
+    elif can_read_rows and (differences := count_differences(connection, naming, store)):
         what = (
             f"the side tables differ from the messages in {differences}, so messages can be delivered late or"
             " not at all; migrate.repair rebuilds the side tables"
         )
         yield Note(naming, store, what, "repair")
-    if state.is_complete and (sequence := sequence_behind(connection, naming, store)):
+    if can_read_rows and (sequence := sequence_behind(connection, naming, store)):
         yield Note(naming, store, _describe_used_ids(sequence), "repair", problem="used ids")
     if state.revision not in (None, *revisions_by_id()):
         yield Note(naming, store, f"the version table contains the unknown revision {state.revision}")
+
+
+def fault_of_columns(connection: Connection, naming: Naming, format: Format) -> Note | None:
+    """Return one note for all columns of a store that have a wrong type or collation, or lack their sequence."""
+    columns = wrong_columns(connection, naming, format)
+    if not columns:
+        return None
+    what = f"operations can fail or give wrong results, because {', '.join(columns)}; {ADVICE}"
+    return Note(naming, format.store, what, problem="wrong columns")
 
 
 def _describe_used_ids(sequence: IdSequence) -> str:
