@@ -1,0 +1,21 @@
+"""Only for type checkers: an application can override and replace the methods of an async repository."""
+
+from typing import assert_type
+from unittest.mock import AsyncMock
+
+from qstore import AsyncLocalKvRepository
+
+
+class Logged(AsyncLocalKvRepository):
+    async def get(self, key: str) -> bytes | None:
+        return await super().get(key)
+
+
+async def get_unbound(self: AsyncLocalKvRepository, key: str) -> bytes | None:
+    await AsyncLocalKvRepository.get(self, 1)  # type: ignore[arg-type]
+    return assert_type(await AsyncLocalKvRepository.get(self, key), bytes | None)
+
+
+def replace(kv: AsyncLocalKvRepository) -> None:
+    kv.get = AsyncMock()
+    AsyncLocalKvRepository.get = get_unbound
