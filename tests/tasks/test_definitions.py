@@ -220,3 +220,13 @@ def test_a_session_of_the_wrong_kind_is_refused(app: Application) -> None:
     for function in functions:
         with pytest.raises(InvalidInput, match="AsyncSession"):
             app.tasks.task(function)
+
+
+def test_a_module_that_is_loaded_again_gets_the_advice_to_restart() -> None:
+    tasks = qstore.Tasks(new_base())
+    code = "@tasks.task\ndef ship(): ..."
+    exec(code, {"__name__": "shop", "tasks": tasks})
+    with pytest.raises(InvalidInput, match="restart Python"):
+        exec(code, {"__name__": "shop", "tasks": tasks})
+    with pytest.raises(InvalidInput, match=r"as shop\.ship\. Pass another name="):
+        exec(code, {"__name__": "warehouse", "tasks": tasks})
