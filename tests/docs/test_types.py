@@ -9,11 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.manual import ROOT, RUNNABLE, blocks_of, blocks_to_run
+from tests.support.manual import ROOT, WITH_PYTHON, python_files_of
 from tests.support.marks import exhaustive_except
 from tests.support.systems import lock_on_unix
 
-WITH_PYTHON = [page for page in RUNNABLE if any(block.language == "python" for block in blocks_of(page))]
 IN_CI = [
     page for page in WITH_PYTHON if page.stem in ("README", "data-layer", "getting-started", "keys", "queues", "tasks")
 ]
@@ -23,10 +22,7 @@ IN_CI = [
 @pytest.mark.parametrize("page", exhaustive_except(IN_CI, WITH_PYTHON), ids=lambda page: page.stem)
 def test_code_blocks_pass_mypy_strict(page: Path, tmp_path: Path) -> None:
     pytest.importorskip("mypy", reason="the extra dev contains mypy")
-    blocks = [block for block in blocks_to_run(page) if block.language == "python"]
-    files = {tmp_path / block.title: block.code for block in blocks if block.title}
-    # The blocks without a title share their names, like the cells of a notebook.
-    files[tmp_path / "blocks_to_run_the_page.py"] = "\n".join(block.code for block in blocks if not block.title)
+    files = {tmp_path / name: code for name, code in python_files_of(page).items()}
     for file, code in files.items():
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(code, encoding="utf-8")

@@ -6,7 +6,20 @@ import re
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-__all__ = ["DOCS", "PAGES", "README", "ROOT", "RUNNABLE", "WIDTH", "Block", "blocks_of", "blocks_to_run", "text_of"]
+__all__ = [
+    "DOCS",
+    "PAGES",
+    "README",
+    "ROOT",
+    "RUNNABLE",
+    "WIDTH",
+    "WITH_PYTHON",
+    "Block",
+    "blocks_of",
+    "blocks_to_run",
+    "python_files_of",
+    "text_of",
+]
 
 ROOT = Path(__file__).parent.parent.parent
 DOCS = ROOT / "docs"
@@ -80,3 +93,14 @@ def blocks_to_run(page: Path) -> list[Block]:
 
 RUNNABLE = [page for page in PAGES if any(block.language in ("python", "sh") for block in blocks_of(page))]
 """The pages with code that a reader can run."""
+
+WITH_PYTHON = [page for page in RUNNABLE if any(block.language == "python" for block in blocks_of(page))]
+
+
+def python_files_of(page: Path) -> dict[str, str]:
+    """Return the Python code of a page for a type checker, by the name of its file."""
+    blocks = [block for block in blocks_to_run(page) if block.language == "python"]
+    files = {block.title: block.code for block in blocks if block.title}
+    # The blocks without a title share their names, like the cells of a notebook.
+    files["blocks_to_run_the_page.py"] = "\n".join(block.code for block in blocks if not block.title)
+    return files

@@ -96,7 +96,7 @@ def test_a_model_of_the_callers(session: Session, tmp_path: Path) -> None:
     assert_type(orders.publish_many([("g", Order(number=2)), ("g", Order(number=3), 1)]), list[int])
     assert_type(orders.claim("w", 5), Lease[Order] | None)
     assert_type(TransportRepository(session, event_type=Order), TransportRepository[Order])
-    with TransportRepository.open(tmp_path / "orders.sqlite", event_type=Order) as opened:
+    with TransportRepository[Order].open(tmp_path / "orders.sqlite", event_type=Order) as opened:
         opened.publish("g", Order(number=1))
         lease = opened.claim("w", 5)
         assert lease is not None

@@ -84,7 +84,7 @@ def test_a_model_of_the_callers(run: Run, tmp_path: Path) -> None:
         assert_type(await orders.publish_many([("g", Order(number=2)), ("g", Order(number=3), 1)]), list[int])
         assert_type(await orders.claim("w", 5), Lease[Order] | None)
         assert_type(AsyncTransportRepository(engine, event_type=Order), AsyncTransportRepository[Order])
-        async with AsyncTransportRepository.open(tmp_path / "orders.sqlite", event_type=Order) as opened:
+        async with AsyncTransportRepository[Order].open(tmp_path / "orders.sqlite", event_type=Order) as opened:
             assert_type(opened, AsyncTransportRepository[Order])
             await opened.publish("g", Order(number=1))
             lease = await opened.claim("w", 5)

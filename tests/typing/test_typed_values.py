@@ -1,4 +1,4 @@
-"""mypy infers the types of typed keys and queues. Each `type: ignore` is an error that it must report."""
+"""A checker infers the types of typed keys and queues. Each `type: ignore` is an error that it must report."""
 
 import asyncio
 from pathlib import Path
@@ -77,6 +77,6 @@ def test_topics(tmp_path: Path) -> None:
 def test_caches(tmp_path: Path) -> None:
     with LocalKvRepository.open(tmp_path) as kv:
         mails = kv.cache("mails", Mail, ttl=60)
-        assert assert_type(mails.get("ada", 0), Mail | int) == 0
+        assert assert_type(mails.get("ada", tmp_path), Mail | Path) == tmp_path
         assert assert_type(mails.get_or_compute("ada", Mail), Mail) == Mail()
         assert assert_type(mails.get("ada"), Mail | None) == Mail()
