@@ -11,6 +11,7 @@ from collections import deque
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
 from itertools import chain, repeat
+from operator import methodcaller
 from typing import Any
 
 from pydantic import BaseModel
@@ -46,7 +47,7 @@ def refuse_expired_rows(field: str, value: Any) -> None:
             elif issubclass(kind, (list, tuple, set, frozenset, deque)):
                 below += chain.from_iterable(parts)
             for name in _model_fields(kind):  # `getattr` would load a row, or warn of a deprecated field
-                below += map(dict.get, map(vars, parts), repeat(name))
+                below += map(methodcaller("get", name), map(vars, parts))
             for name in _other_attributes(kind):
                 below += map(getattr, parts, repeat(name), repeat(None))
         level = below
