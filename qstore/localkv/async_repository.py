@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Self, TypeVar
+from typing import TYPE_CHECKING, Self, TypeVar
 
 from pydantic import TypeAdapter
 
@@ -82,7 +82,15 @@ class AsyncLocalKvRepository(AsyncRepository):
     put_many = awaited(LocalKvRepository.put_many)
     increment = awaited(LocalKvRepository.increment)
     delete = awaited(LocalKvRepository.delete)
-    pop = awaited(LocalKvRepository.pop)
+
+    if TYPE_CHECKING:  # the type that `awaited` returns loses a method's own type variable
+
+        async def pop(self, key: str, default: T | None = None) -> bytes | T | None:
+            """As `LocalKvRepository.pop`."""
+
+    else:
+        pop = awaited(LocalKvRepository.pop)
+
     touch = awaited(LocalKvRepository.touch)
     delete_many = awaited(LocalKvRepository.delete_many)
     delete_prefix = awaited(LocalKvRepository.delete_prefix)

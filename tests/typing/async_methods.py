@@ -19,3 +19,7 @@ async def get_unbound(self: AsyncLocalKvRepository, key: str) -> bytes | None:
 def replace(kv: AsyncLocalKvRepository) -> None:
     kv.get = AsyncMock()
     AsyncLocalKvRepository.get = get_unbound
+
+
+async def pop_with_a_default(kv: AsyncLocalKvRepository, default: str) -> None:
+    assert_type(await kv.pop("key", default), bytes | str | None)
