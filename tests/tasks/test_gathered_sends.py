@@ -108,3 +108,49 @@ def test_a_drained_task_can_gather_sends(app):
 
     asyncio.run(drain())
     assert app.calls == [0]
+
+
+def test_sends_that_wait_for_their_turn_do_not_outlast_a_rollback(app):
+    """If one member of `gather` fails, the others go on while the request rolls back."""
+    record = app.recorder()
+    rolled_back = asyncio.Event()
+    written = asyncio.Event()
+
+    class Slow(qstore.Middleware):
+        @contextmanager
+        def around_send(self, sending):
+            yield
+            written.set()
+            await_only(rolled_back.wait())
+
+    async def request():
+        async with transaction(app) as session:
+            sends = asyncio.gather(record.send(session, 1), record.send(session, 2), return_exceptions=True)
+            await written.wait()
+            await session.rollback()
+            rolled_back.set()
+            return await sends
+
+    app.tasks.add_middleware(Slow())
+    _, refusal = asyncio.run(request())
+    assert app.drain() == 0
+    assert "transaction has ended" in str(refusal)
+
+
+@pytest.mark.parametrize("kind", ["session", "connection"])
+@pytest.mark.parametrize("options", [{}, {"isolation_level": "AUTOCOMMIT"}], ids=["transaction", "autocommit"])
+def test_gathered_operations_can_be_the_first_ones_of_their_bind(app, kind, options):
+    record = app.recorder()
+
+    async def request():
+        async with app.async_engine() as plain_engine:
+            engine = plain_engine.execution_options(**options)
+            async with AsyncSession(engine) if kind == "session" else engine.connect() as bind:
+                kv = app.tasks.stores.localkv(bind)
+                await asyncio.gather(kv.get("cart"), kv.get("cart"))
+                await bind.commit()
+                await asyncio.gather(record.send(bind, 1), kv.put("cart", b"apple"), record.send(bind, 2))
+                await bind.commit()
+
+    asyncio.run(request())
+    assert app.drain() == 2

@@ -11,6 +11,8 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
+from qstore.errors import QstoreError
+
 R = TypeVar("R")
 
 
@@ -29,12 +31,21 @@ async def in_turn(bind: Connection | Session, operation: Callable[..., Awaitable
 
     A listener or a middleware can start an operation inside another one. The inner operation shares the turn of the
     outer operation, which waits for it.
+
+    If one member of `asyncio.gather` fails, the caller rolls back while the others still wait. They are then refused,
+    because they would begin a new transaction.
     """
     lock = _locks.setdefault(bind, _BindLock())
     enclosing = _enclosing_turns.get()
     if lock.turn in enclosing:
         return await operation(*args)
+    transaction = bind.get_transaction()
     async with lock:
+        if transaction is not None and transaction is not bind.get_transaction():
+            raise QstoreError(
+                "the transaction has ended while this operation waited for its turn, so it did not run. Await all"
+                " operations before the commit or rollback, for example with gather(…, return_exceptions=True)"
+            )
         lock.turn = object()
         _enclosing_turns.set((*enclosing, lock.turn))
         try:
