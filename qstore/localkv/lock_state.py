@@ -199,9 +199,12 @@ class BaseLock:
 
         If all waiters polled, they would fill the application's pool, and the owner would have to queue behind them.
         """
-        waiters = os.getpid(), loop, store_identity(self._kv), schema, self._key
-        turn: Turn = _polling_turns.setdefault(waiters, new_turn)
+        turn: Turn = _polling_turns.setdefault(self._waiters_id(schema, loop), new_turn)
         return turn
+
+    def _waiters_id(self, schema: str, loop: asyncio.AbstractEventLoop | None) -> object:
+        """Return a value that is equal for all waiters for this key in this process or event loop."""
+        return os.getpid(), loop, store_identity(self._kv), schema, self._key
 
     def _reserve(self, hold: Hold) -> bool:
         """Keep out the other threads and tasks that share this object, also after the key has expired."""

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
-from enum import Enum, auto
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
 from inspect import isawaitable, iscoroutinefunction
 from typing import Generic, TypeVar, overload
 
 from qstore.common.validation import Seconds, seconds
-from qstore.errors import InvalidType, LockLost, StoreBusy
+from qstore.errors import InvalidType, LockLost
 from qstore.localkv.caches.entries import Entries
-from qstore.localkv.lock_state import polling_pauses
+from qstore.localkv.caches.waiting import AsyncWaiter, NoValue, Waiter
 from qstore.localkv.locks import AsyncValueLock, ValueLock
 from qstore.repository.sequences import await_sequence, in_sequence
 
@@ -24,10 +22,6 @@ DEFAULT_MAX_SIZE = 256 * 1024 * 1024
 
 LOCK_TTL = 5
 """Seconds after which another caller computes a value, if the first one has died."""
-
-
-class _Miss(Enum):
-    MISS = auto()
 
 
 class TypedCache(Generic[T]):
@@ -79,26 +73,19 @@ class TypedCache(Generic[T]):
         """
         if not callable(compute) or iscoroutinefunction(compute):
             raise InvalidType.of("compute", compute, "a sync function without arguments")
-        pauses = _pauses(wait)
-        value = self.get(key, _Miss.MISS)
-        if value is not _Miss.MISS:
-            return value
-        lock = ValueLock(self._entries.kv, self._entries.stored_key(key), LOCK_TTL, wait=0)
-        for pause in pauses:
-            try:
-                is_first = lock.acquire()
-            except StoreBusy:
-                break
-            if is_first:
-                try:
-                    return self.get_or_compute(key, compute)  # the last owner can have stored the value just now
+        deadline = _deadline(wait)
+        value = self.get(key, NoValue.MISSING)
+        if value is NoValue.MISSING and deadline is not None:
+            lock = ValueLock(self._entries.kv, self._entries.stored_key(key), LOCK_TTL, wait=0)
+            value = in_sequence(Waiter(self._entries, self.get, key, lock).wait(deadline))
+            if value is NoValue.HAS_LOCK:
+                try:  # the last owner can have stored the value just now
+                    return self.get_or_compute(key, compute)
                 finally:
                     with suppress(LockLost):  # at worst, the value was computed twice
                         lock.release()
-            time.sleep(pause)
-            value = self.get(key, _Miss.MISS)  # callers that waited for the lock would pass one by one
-            if value is not _Miss.MISS:
-                return value
+        if not isinstance(value, NoValue):
+            return value
         computed = compute()
         in_sequence(self._entries.put_unless_busy(key, computed))
         return computed
@@ -134,26 +121,20 @@ class AsyncTypedCache(Generic[T]):
         """As `TypedCache.get_or_compute`, with an async function."""
         if not callable(compute):
             raise InvalidType.of("compute", compute, "an async function without arguments")
-        pauses = _pauses(wait)
-        value = await self.get(key, _Miss.MISS)
-        if value is not _Miss.MISS:
-            return value
-        lock = AsyncValueLock(self._entries.kv, self._entries.stored_key(key), LOCK_TTL, wait=0)
-        for pause in pauses:
-            try:
-                is_first = await lock.acquire()
-            except StoreBusy:
-                break
-            if is_first:
+        deadline = _deadline(wait)
+        value = await self.get(key, NoValue.MISSING)
+        if value is NoValue.MISSING and deadline is not None:
+            lock = AsyncValueLock(self._entries.kv, self._entries.stored_key(key), LOCK_TTL, wait=0)
+            with closing(AsyncWaiter(self._entries, self.get, key, lock).wait(deadline)) as waiting:
+                value = await await_sequence(waiting)
+            if value is NoValue.HAS_LOCK:
                 try:
                     return await self.get_or_compute(key, compute)
                 finally:
                     with suppress(LockLost):
                         await lock.release()
-            await asyncio.sleep(pause)
-            value = await self.get(key, _Miss.MISS)
-            if value is not _Miss.MISS:
-                return value
+        if not isinstance(value, NoValue):
+            return value
         computing = compute()
         if not isawaitable(computing):
             raise InvalidType.of("compute", compute, "an async function without arguments")
@@ -162,6 +143,6 @@ class AsyncTypedCache(Generic[T]):
         return computed
 
 
-def _pauses(wait: Seconds | None) -> Iterable[float]:
-    """Return the seconds to sleep before each further read of a missing value."""
-    return () if wait is None else polling_pauses(time.monotonic() + seconds("wait", wait))
+def _deadline(wait: Seconds | None) -> float | None:
+    """Return the monotonic time until which a caller waits for a missing value."""
+    return None if wait is None else time.monotonic() + seconds("wait", wait)

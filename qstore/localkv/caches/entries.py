@@ -10,9 +10,10 @@ from pydantic import TypeAdapter
 from qstore.backends.database.errors import in_one_line
 from qstore.common.validation import Seconds, adapter_for
 from qstore.errors import InvalidInput, InvalidType, PayloadTooLarge, StoreBusy
-from qstore.localkv.arguments import check_ttl
+from qstore.localkv.arguments import OWN_PREFIX, check_ttl
 from qstore.localkv.caches.eviction import Table, bound_of, log
 from qstore.localkv.caches.layout import HASHED, digest, pack, prefix_of, unpack
+from qstore.localkv.lock_state import LOCK_PREFIX
 from qstore.repository.sequences import Operations
 from qstore.serialization import dump_typed
 from qstore.serialization.decoding import read
@@ -20,12 +21,20 @@ from qstore.serialization.decoding import read
 T = TypeVar("T")
 D = TypeVar("D")
 
+TOO_LARGE_PREFIX = f"{OWN_PREFIX}too-large:"
+"""Begins a key that tells the waiters of all processes that a value cannot be stored."""
+
+TOO_LARGE_TTL = 5
+
 
 class Keys(Protocol):
     """A sync or async repository of the localkv. `in_sequence` awaits its results if necessary."""
 
     def get(self, key: str) -> object:
         """Return the value or None."""
+
+    def exists(self, key: str) -> object:
+        """Return whether the key exists."""
 
     def put(self, key: str, value: bytes, *, ttl: Seconds | None) -> object:
         """Set a value."""
@@ -98,13 +107,23 @@ class Entries(Generic[T]):
         """Store a computed value, which the caller can also use if that fails."""
         try:
             is_stored = yield from self.put(key, value)
+            if not is_stored:
+                yield from self._report_too_large(self.stored_key(key))
         except StoreBusy as error:
             text = "cannot store a value under %r. On SQLite, give caches a file of their own: %s"
             log.warning(text, self._prefix, in_one_line(error.__cause__ or error))
-            return
-        if not is_stored:  # with `wait`, the callers then take turns
-            text = "a value under %r has more than %d bytes, so each caller computes it"
-            log.warning(text, self._prefix, self._largest_value())
+
+    def _report_too_large(self, stored_key: str) -> Operations[None]:
+        text = "a value under %r has more than %d bytes, so each caller computes it"
+        log.warning(text, self._prefix, self._largest_value())
+        can_have_waiters = yield self.kv.exists(LOCK_PREFIX + stored_key)
+        if can_have_waiters:
+            yield self.kv.put(TOO_LARGE_PREFIX + stored_key, b"", ttl=TOO_LARGE_TTL)
+
+    def was_too_large(self, key: str) -> Operations[bool]:
+        """Whether a value that was computed just now could not be stored, so that waiting is useless."""
+        is_reported: bool = yield self.kv.exists(TOO_LARGE_PREFIX + self.stored_key(key))
+        return is_reported
 
     def delete(self, key: str) -> Operations[bool]:
         """See `TypedCache.delete`."""
