@@ -6,11 +6,11 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from inspect import isawaitable, iscoroutinefunction
-from typing import Generic, TypeVar, overload
+from typing import Any, Generic, TypeVar, overload
 
 from qstore.common.validation import Seconds, seconds
 from qstore.errors import InvalidType, LockLost
-from qstore.localkv.caches.entries import Entries
+from qstore.localkv.caches.entries import Entries, Ttl
 from qstore.localkv.caches.waiting import AsyncWaiter, NoValue, Waiter
 from qstore.localkv.locks import AsyncValueLock, ValueLock
 from qstore.repository.sequences import await_sequence, in_sequence
@@ -41,8 +41,13 @@ class TypedCache(Generic[T]):
         """Return the value of a key, or `default` if it is missing. None can also be a value."""
         return in_sequence(self._entries.get(key, default))
 
-    def put(self, key: str, value: T) -> bool:
+    def put(self, key: str, value: T, *, ttl: Seconds | Ttl | None = Ttl.OF_CACHE) -> bool:
         """Store a value, which can evict others.
+
+        Args:
+            key: Any text.
+            value: A value of the cache's type.
+            ttl: How long the entry is kept at most, in place of the cache's `ttl`. With None, it does not expire.
 
         Returns:
             False if its JSON exceeds a quarter of `max_size`, or the limit of the localkv. The key is then deleted.
@@ -50,7 +55,7 @@ class TypedCache(Generic[T]):
         Raises:
             InvalidInput: The value has another type, or would come back changed.
         """
-        return in_sequence(self._entries.put(key, value))
+        return in_sequence(self._entries.put(key, value, self._entries.checked_ttl(ttl)))
 
     def delete(self, key: str) -> bool:
         """Delete a key. Returns whether it existed."""
@@ -60,7 +65,14 @@ class TypedCache(Generic[T]):
         """Delete all entries. Returns how many had not expired."""
         return in_sequence(self._entries.clear())
 
-    def get_or_compute(self, key: str, compute: Callable[[], T], *, wait: Seconds | None = None) -> T:
+    def get_or_compute(
+        self,
+        key: str,
+        compute: Callable[[], T],
+        *,
+        wait: Seconds | None = None,
+        ttl: Seconds | Ttl | None = Ttl.OF_CACHE,
+    ) -> T:
         """Return the value of a key. If it is missing, compute and store it.
 
         If storing raises StoreBusy, this logs a warning, and returns the value.
@@ -70,9 +82,11 @@ class TypedCache(Generic[T]):
             compute: A function without arguments that returns the value.
             wait: Let one caller of all processes compute. The others wait so many seconds for the value, and then
                 compute it too. If the first caller fails or dies, another takes over. With None, no caller waits.
+            ttl: As in `put`. It applies only to a value that this call computes.
         """
         if not callable(compute) or iscoroutinefunction(compute):
             raise InvalidType.of("compute", compute, "a sync function without arguments")
+        lifetime = self._entries.checked_ttl(ttl)
         deadline = _deadline(wait)
         value = self.get(key, NoValue.MISSING)
         if value is NoValue.MISSING and deadline is not None:
@@ -80,14 +94,14 @@ class TypedCache(Generic[T]):
             value = in_sequence(Waiter(self._entries, self.get, key, lock).wait(deadline))
             if value is NoValue.HAS_LOCK:
                 try:  # the last owner can have stored the value just now
-                    return self.get_or_compute(key, compute)
+                    return self.get_or_compute(key, compute, **_if_given(ttl))
                 finally:
                     with suppress(LockLost):  # at worst, the value was computed twice
                         lock.release()
         if not isinstance(value, NoValue):
             return value
         computed = compute()
-        in_sequence(self._entries.put_unless_busy(key, computed))
+        in_sequence(self._entries.put_unless_busy(key, computed, lifetime))
         return computed
 
 
@@ -105,9 +119,9 @@ class AsyncTypedCache(Generic[T]):
         """As `TypedCache.get`."""
         return await await_sequence(self._entries.get(key, default))
 
-    async def put(self, key: str, value: T) -> bool:
+    async def put(self, key: str, value: T, *, ttl: Seconds | Ttl | None = Ttl.OF_CACHE) -> bool:
         """As `TypedCache.put`."""
-        return await await_sequence(self._entries.put(key, value))
+        return await await_sequence(self._entries.put(key, value, self._entries.checked_ttl(ttl)))
 
     async def delete(self, key: str) -> bool:
         """As `TypedCache.delete`."""
@@ -117,10 +131,18 @@ class AsyncTypedCache(Generic[T]):
         """As `TypedCache.clear`."""
         return await await_sequence(self._entries.clear())
 
-    async def get_or_compute(self, key: str, compute: Callable[[], Awaitable[T]], *, wait: Seconds | None = None) -> T:
+    async def get_or_compute(
+        self,
+        key: str,
+        compute: Callable[[], Awaitable[T]],
+        *,
+        wait: Seconds | None = None,
+        ttl: Seconds | Ttl | None = Ttl.OF_CACHE,
+    ) -> T:
         """As `TypedCache.get_or_compute`, with an async function."""
         if not callable(compute):
             raise InvalidType.of("compute", compute, "an async function without arguments")
+        lifetime = self._entries.checked_ttl(ttl)
         deadline = _deadline(wait)
         value = await self.get(key, NoValue.MISSING)
         if value is NoValue.MISSING and deadline is not None:
@@ -129,7 +151,7 @@ class AsyncTypedCache(Generic[T]):
                 value = await await_sequence(waiting)
             if value is NoValue.HAS_LOCK:
                 try:
-                    return await self.get_or_compute(key, compute)
+                    return await self.get_or_compute(key, compute, **_if_given(ttl))
                 finally:
                     with suppress(LockLost):
                         await lock.release()
@@ -139,10 +161,15 @@ class AsyncTypedCache(Generic[T]):
         if not isawaitable(computing):
             raise InvalidType.of("compute", compute, "an async function without arguments")
         computed = await computing
-        await await_sequence(self._entries.put_unless_busy(key, computed))
+        await await_sequence(self._entries.put_unless_busy(key, computed, lifetime))
         return computed
 
 
 def _deadline(wait: Seconds | None) -> float | None:
     """Return the monotonic time until which a caller waits for a missing value."""
     return None if wait is None else time.monotonic() + seconds("wait", wait)
+
+
+def _if_given(ttl: Seconds | Ttl | None) -> dict[str, Any]:
+    """Return `ttl` as a keyword argument, unless it is the default. An overridden method can lack the parameter."""
+    return {} if ttl is Ttl.OF_CACHE else {"ttl": ttl}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import Enum, auto
 from typing import Generic, Protocol, TypeVar
 
 from pydantic import TypeAdapter
@@ -25,6 +26,12 @@ TOO_LARGE_PREFIX = f"{OWN_PREFIX}too-large:"
 """Begins a key that tells the waiters of all processes that a value cannot be stored."""
 
 TOO_LARGE_TTL = 5
+
+
+class Ttl(Enum):
+    """The default of a write's `ttl`, for which None means no expiry."""
+
+    OF_CACHE = auto()
 
 
 class Keys(Protocol):
@@ -78,6 +85,13 @@ class Entries(Generic[T]):
             raise InvalidType.of("key", key, "str")
         return self._prefix + HASHED + digest(key)
 
+    def checked_ttl(self, ttl: Seconds | Ttl | None) -> Seconds | None:
+        """Return the lifetime of an entry that is written with this argument."""
+        if ttl is Ttl.OF_CACHE:
+            return self._ttl
+        check_ttl(ttl)
+        return ttl
+
     def get(self, key: str, default: D) -> Operations[T | D]:
         """See `TypedCache.get`."""
         stored: bytes | None = yield self.kv.get(self.stored_key(key))
@@ -89,7 +103,7 @@ class Entries(Generic[T]):
         except Exception:  # noqa: BLE001  a validator can raise any error for a value of an older type
             return default
 
-    def put(self, key: str, value: T) -> Operations[bool]:
+    def put(self, key: str, value: T, ttl: Seconds | None) -> Operations[bool]:
         """See `TypedCache.put`."""
         stored_key = self.stored_key(key)
         try:
@@ -98,15 +112,15 @@ class Entries(Generic[T]):
             yield self.kv.delete(stored_key)
             return False
         stored = pack(json.encode())
-        yield self.kv.put(stored_key, stored, ttl=self._ttl)
+        yield self.kv.put(stored_key, stored, ttl=ttl)
         if self._bound is not None:
             yield from self._bound.after_write(self._table_of(), [len(stored)])
         return True
 
-    def put_unless_busy(self, key: str, value: T) -> Operations[None]:
+    def put_unless_busy(self, key: str, value: T, ttl: Seconds | None) -> Operations[None]:
         """Store a computed value, which the caller can also use if that fails."""
         try:
-            is_stored = yield from self.put(key, value)
+            is_stored = yield from self.put(key, value, ttl)
             if not is_stored:
                 yield from self._report_too_large(self.stored_key(key))
         except StoreBusy as error:
