@@ -1,13 +1,14 @@
 """`get_or_compute` of `kv.cache`, and the arguments of a cache."""
 
 import asyncio
+import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Annotated
 from unittest import mock
 
 import pytest
-from pydantic import BeforeValidator
+from pydantic import BeforeValidator, TypeAdapter
 from sqlalchemy import make_url
 from sqlalchemy.orm import Session
 
@@ -132,3 +133,13 @@ def test_a_computed_value_that_is_too_large_is_returned_with_a_warning(kv, caplo
     page = "x" * 2**18
     assert kv.cache("pages", str, ttl=60, max_size=2**20).get_or_compute("/", lambda: page) == page
     assert "each caller computes it" in caplog.text
+
+
+@only_sqlite
+def test_the_error_for_binary_data_names_a_type_that_works(kv):
+    with pytest.raises(InvalidInput, match=r"TypeAdapter\(bytes, config=") as refusal:
+        kv.cache("charts", bytes, ttl=60).put("sales", b"\x89PNG")
+    [advised] = re.findall(r"TypeAdapter\(.*\)", str(refusal.value))
+    charts = kv.cache("charts", eval(advised, {"TypeAdapter": TypeAdapter}), ttl=60)
+    charts.put("sales", b"\x89PNG")
+    assert charts.get("sales") == b"\x89PNG"
