@@ -48,6 +48,7 @@ nav:
           - models.md
           - queues.md
           - keys.md
+          - typed-cache.md
           - caches.md
           - topics.md
           - coming-from-redis.md

@@ -70,7 +70,7 @@ CONTINUES = {
 AFTER_THE_TUTORIAL = {"monitoring", "notebooks", "troubleshooting"}
 """Pages that also use the calls which the tutorial has sent."""
 
-CONTINUES_THE_DATA_LAYER = {"coming-from-redis", "keys", "models", "queues"}
+CONTINUES_THE_DATA_LAYER = {"coming-from-redis", "keys", "models", "queues", "typed-cache"}
 """Pages that import the `database.py` of the tutorial for the data layer, with empty tables."""
 
 
