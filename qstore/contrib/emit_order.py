@@ -1,6 +1,7 @@
 """Lets the overlapping emits of a Socket.IO manager publish in the order of their calls.
 
 An emit takes a place in a line, serves the clients of its own process, and publishes when its place is the first.
+The first emit also publishes the values of the emits that are ready behind it, in one write: a *batch*.
 """
 
 from __future__ import annotations
@@ -8,17 +9,19 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import dataclass
+from functools import partial
+from itertools import islice
 from time import monotonic
 from typing import Any, Generic, TypeVar
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from qstore.errors import StoreBusy
+from qstore.errors import QstoreError, StoreBusy
 
 SLOW_FAILURE = 1.0
 """If a publish fails after so many seconds, the emits that have waited all that time fail with it."""
@@ -31,6 +34,16 @@ LONGEST_PUBLISH = 30.0
 
 CHECK_INTERVAL = 1.0
 
+BATCH_EMITS = 500
+
+BATCH_BYTES = 256 * 1024
+"""A larger value is published alone, so it also fails alone if it exceeds MySQL's `max_allowed_packet`."""
+
+_UNKNOWN_OUTCOME = (
+    "the write of this event was interrupted or got no answer, so it is unknown whether the other servers get the"
+    " event. Emit it again only if it may arrive twice"
+)
+
 Event = TypeVar("Event", threading.Event, asyncio.Event)
 
 
@@ -42,6 +55,22 @@ class Place(Generic[Event]):
     taken_at: float
     is_delivering: bool = True
     earlier_error: Exception | None = None
+    is_shared: bool = False
+    """Whether code within the emit publishes too. A batch would let later emits overtake the rest of such an emit."""
+    value: bytes | None = None
+    """The encoded event, once it is ready for a batch."""
+    is_published: bool = False
+    """Whether an earlier emit has published the value, and removed this place from the line."""
+
+
+@dataclass(frozen=True)
+class _Batch(Generic[Event]):
+    """The values of the first emit and of its `followers`."""
+
+    values: list[bytes]
+    followers: list[Place[Event]]
+    place: Place[Event]
+    """Holds up the line until the write ends, even if all emits of the batch are cancelled."""
 
 
 _current_place: ContextVar[Place[Any] | None] = ContextVar("qstore_emit_place", default=None)
@@ -59,13 +88,16 @@ class _EmitLine(Generic[Event]):
         self._lock = threading.RLock()
 
     @contextmanager
-    def place(self) -> Iterator[Place[Event]]:
+    def place(self, *, ends_emit: bool = False) -> Iterator[Place[Event]]:
         """Take the last place, without waiting. Code that runs within an emit shares the place of that emit.
 
         An emit that finds a dead client runs the handler of `disconnect`, which often emits too.
+        With `ends_emit`, the caller is no such code, but the last step of the emit itself.
         """
         outer = _current_place.get()
         if outer is not None and outer in self._running:
+            if not ends_emit or outer.value is not None:  # a place holds only one value
+                outer.is_shared = True
             yield outer
             return
         place = Place(self._new_event(), monotonic())
@@ -77,7 +109,8 @@ class _EmitLine(Generic[Event]):
                 self._wake_first()
             yield place
         finally:
-            self._remove(place)
+            if not place.is_published:  # saves a search through the whole line
+                self._remove(place)
             self._running.discard(place)
             _current_place.set(outer)
 
@@ -96,6 +129,44 @@ class _EmitLine(Generic[Event]):
             raise
         finally:
             place.is_delivering = True  # an emit that shares the place can still be serving its clients
+
+    def _start_batch(self, first: Place[Event], value: bytes) -> _Batch[Event] | None:
+        """Collect the emits that are ready behind the first emit. Returns None if there are none."""
+        with self._lock:
+            if not self._places or self._places[0] is not first:  # the line has gone on without this emit
+                return None
+            values = [value]
+            followers = []
+            size = len(value)
+            for place in islice(self._places, 1, BATCH_EMITS):
+                if place.value is None or size + len(place.value) > BATCH_BYTES:
+                    break
+                size += len(place.value)
+                values.append(place.value)
+                followers.append(place)
+            if not followers:
+                return None
+            unknown_outcome = QstoreError(_UNKNOWN_OUTCOME)  # StoreBusy would promise that nothing was changed
+            for follower in followers:  # whatever wakes a follower from now on, it must not publish again
+                follower.earlier_error = unknown_outcome
+            batch = _Batch(values, followers, Place(self._new_event(), first.taken_at, is_delivering=False))
+            batch.place.woken.set()  # cancelling the first emit must not restart `LONGEST_PUBLISH`
+            self._places.insert(1, batch.place)
+            return batch
+
+    def _end_batch(self, batch: _Batch[Event], error: BaseException | None) -> None:
+        """Wake the followers with the outcome of the write. After an interruption, the outcome stays unknown."""
+        with self._lock:
+            for follower in batch.followers:
+                if follower.woken.is_set():  # it was cancelled, or has given up
+                    continue
+                if error is None:
+                    follower.is_published = True
+                    follower.earlier_error = None
+                elif isinstance(error, Exception):
+                    follower.earlier_error = error
+                self._remove(follower)
+            self._remove(batch.place)
 
     def _end_stall(self) -> None:
         """Go on without a first emit that hangs. A handler that it runs can even be waiting for a later emit."""
@@ -143,12 +214,26 @@ class EmitLine(_EmitLine[threading.Event]):
         while not place.woken.wait(CHECK_INTERVAL):
             self._end_stall()
 
+    def write_batch(self, first: Place[threading.Event], value: bytes, write: Callable[[list[bytes]], None]) -> None:
+        """Write the value of a woken emit, and the values that are ready behind it."""
+        batch = self._start_batch(first, value)
+        if batch is None:
+            write([value])
+            return
+        try:
+            write(batch.values)
+        except BaseException as error:
+            self._end_batch(batch, error)
+            raise
+        self._end_batch(batch, None)
+
 
 class AsyncEmitLine(_EmitLine[asyncio.Event]):
     """The line of the asyncio tasks of one event loop."""
 
     def __init__(self) -> None:
         super().__init__(asyncio.Event)
+        self._writes: set[asyncio.Task[None]] = set()  # the event loop keeps only weak references
 
     async def wait(self, place: Place[asyncio.Event]) -> None:
         """Wait for the earlier emits."""
@@ -158,3 +243,25 @@ class AsyncEmitLine(_EmitLine[asyncio.Event]):
                     await place.woken.wait()
             except TimeoutError:
                 self._end_stall()
+
+    async def write_batch(
+        self, first: Place[asyncio.Event], value: bytes, write: Callable[[list[bytes]], Awaitable[None]]
+    ) -> None:
+        """As `EmitLine.write_batch`. If the emit is cancelled, the write goes on for its followers."""
+        batch = self._start_batch(first, value)
+        if batch is None:
+            await write([value])
+            return
+
+        async def write_values() -> None:
+            await write(batch.values)
+
+        task = asyncio.create_task(write_values())
+        self._writes.add(task)
+        task.add_done_callback(partial(self._end_write, batch))
+        await asyncio.wait([task])
+        task.result()
+
+    def _end_write(self, batch: _Batch[asyncio.Event], task: asyncio.Task[None]) -> None:
+        self._writes.discard(task)
+        self._end_batch(batch, asyncio.CancelledError() if task.cancelled() else task.exception())

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 from uuid import uuid4
 from weakref import WeakKeyDictionary
@@ -21,12 +22,12 @@ from sqlalchemy import URL
 from qstore.backends import commit_writes, servers
 from qstore.backends.urls import Target, of_store
 from qstore.common.validation import check_text
-from qstore.contrib.emit_order import AsyncEmitLine, EmitLine
+from qstore.contrib.emit_order import AsyncEmitLine, EmitLine, Place
 from qstore.contrib.shared_stores import POOL_SIZE, LazyStore, store_at
 from qstore.errors import EntriesMissed, InvalidInput, InvalidType, UndecodableValue
 from qstore.localkv import AsyncLocalKvRepository, AsyncTopic, LocalKvRepository, Topic, TopicEntry
 from qstore.localkv.topics.layout import LONGEST_NAME
-from qstore.localkv.topics.topic import allow_entry_size
+from qstore.localkv.topics.topic import TopicSettings, allow_entry_size, publish_encoded
 
 _PREFIX = "socketio:"
 _TTL = 60
@@ -43,6 +44,11 @@ class _Emitted:
 
     at: float
     message: str
+
+
+_ENCODER = TopicSettings(_PREFIX, _Emitted, _TTL, portable=False)
+"""Encodes an event before its emit waits, when the store may not be open yet."""
+_ENCODER.allow_size(_LARGEST_ENTRY)
 
 
 class _Cursor:
@@ -128,6 +134,7 @@ class QstoreManager(PubSubManager):  # type: ignore[misc]  # python-socketio has
             self._store = localkv
         else:
             raise InvalidType.of("localkv", localkv, "a sync LocalKvRepository")
+        self._can_batch = localkv is None and not _overrides_publishing(type(self), QstoreManager)
         self._emit_lines: dict[int, EmitLine] = {}
         """By process id, and made at the first use: `gunicorn --preload` forks and then lets gevent patch locks."""
         commit_writes.listen()  # the first topic would otherwise add the listeners while other threads commit
@@ -176,10 +183,20 @@ class QstoreManager(PubSubManager):  # type: ignore[misc]  # python-socketio has
     def _publish(self, data: dict[str, Any]) -> None:
         emitted = _Emitted(time.time(), self.json.dumps(data))
         line = self._emit_line()
-        with line.place() as place:
+        with line.place(ends_emit=_is_emit(data)) as place:
+            if self._can_batch and not place.is_shared:
+                self._publish_in_batch(line, place, _ENCODER.encode(emitted))
+                return
             line.wait(place)
             with line.publishing(place):
                 self._topic().publish(emitted)
+
+    def _publish_in_batch(self, line: EmitLine, place: Place[threading.Event], value: bytes) -> None:
+        place.value = value
+        line.wait(place)
+        if not place.is_published:
+            with line.publishing(place):
+                line.write_batch(place, value, partial(publish_encoded, self._topic()))
 
     def _listen(self) -> Iterator[str]:
         cursor = self._cursor
@@ -232,6 +249,7 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
         self._pooled = pooled
         self._owns_store = localkv is None
         self._opening = asyncio.Lock()
+        self._can_batch = localkv is None and not _overrides_publishing(type(self), AsyncQstoreManager)
         self._emit_lines = WeakKeyDictionary[asyncio.AbstractEventLoop, AsyncEmitLine]()
         self.thread: asyncio.Task[None] | None = None  # python-socketio keeps the listener here
         commit_writes.listen()  # the first topic would otherwise add the listeners while other threads commit
@@ -296,11 +314,22 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
     async def _publish(self, data: dict[str, Any]) -> None:
         emitted = _Emitted(time.time(), self.json.dumps(data))
         line = self._emit_line()
-        with line.place() as place:
+        with line.place(ends_emit=_is_emit(data)) as place:
+            if self._can_batch and not place.is_shared:
+                await self._publish_in_batch(line, place, _ENCODER.encode(emitted))
+                return
             await line.wait(place)
             with line.publishing(place):
                 topic = await self._topic()
                 await topic.publish(emitted)
+
+    async def _publish_in_batch(self, line: AsyncEmitLine, place: Place[asyncio.Event], value: bytes) -> None:
+        place.value = value
+        await line.wait(place)
+        if not place.is_published:
+            with line.publishing(place):
+                topic = await self._topic()
+                await line.write_batch(place, value, partial(publish_encoded, topic))
 
     async def _listen(self) -> AsyncIterator[str]:
         cursor = self._cursor
@@ -315,6 +344,16 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
                 return  # the repository was closed
             except Exception as error:  # noqa: BLE001  python-socketio would call this again without a pause
                 await asyncio.sleep(cursor.recover(error))
+
+
+def _overrides_publishing(manager: type[Any], base: type[Any]) -> bool:
+    """A subclass can publish twice for an emit. Like an application's engine, it can also choose a tenant for each."""
+    return manager._publish is not base._publish or manager._topic is not base._topic
+
+
+def _is_emit(message: object) -> bool:
+    """python-socketio also publishes messages such as `disconnect`, and a subclass can publish any JSON."""
+    return isinstance(message, dict) and message.get("method") == "emit"
 
 
 def _new_host_id() -> str:

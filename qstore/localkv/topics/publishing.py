@@ -26,9 +26,14 @@ def publish(database: Database, topic: str, value: bytes, ttl: int) -> None:
     """Add an entry. `ttl` is in milliseconds. With an async database, the result can be awaitable."""
     session = database.session
     if session is None or commit_writes.may_have_missed_commit(session):
-        return database.write(_append, database.engine, topic, [value], ttl)
+        return publish_now(database, topic, [value], ttl)
     entry = _PendingEntry(database.context, topic, value, ttl)
     return commit_writes.add(session, _write_pending, entry, warning=NOT_PUBLISHED, is_last=True)
+
+
+def publish_now(database: Database, topic: str, values: list[bytes], ttl: int) -> None:
+    """Add entries in one write. With an async database, the result is awaitable."""
+    return database.write(_append, database.engine, topic, values, ttl)
 
 
 def _append(tx: Transaction, engine: Engine, topic: str, values: list[bytes], ttl: int) -> None:
@@ -59,4 +64,4 @@ def _write_pending(session: Session, entries: list[_PendingEntry]) -> None:
     in_order = sorted(entries, key=_PendingEntry.lock_order)
     for (context, topic, ttl), batch in groupby(in_order, lambda entry: (entry.context, entry.topic, entry.ttl)):
         database = CallerTransactionDatabase(session, context)
-        database.write(_append, database.engine, topic, [entry.value for entry in batch], ttl)
+        publish_now(database, topic, [entry.value for entry in batch], ttl)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
-from typing import Generic, TypeVar, overload
+from typing import Any, Generic, TypeVar, overload
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -176,6 +176,12 @@ class AsyncTopic(Generic[T]):
 def allow_entry_size(topic: Topic[T] | AsyncTopic[T], size: int) -> None:
     """Let a topic of qstore's own publish entries of so many bytes. Subscribers read entries of any size."""
     topic._settings.allow_size(size)
+
+
+def publish_encoded(topic: Topic[T] | AsyncTopic[T], values: list[bytes]) -> Any:
+    """Add results of `TopicSettings.encode` to a topic in one write. For an async topic, await the result."""
+    settings = topic._settings
+    return publishing.publish_now(topic._database_of(), settings.name, values, settings.ttl)
 
 
 def _last_id(tx: Transaction, keys: LocalKvOperations, topic: str) -> int:
