@@ -7,6 +7,7 @@ import pytest
 
 from qstore import InvalidInput
 from qstore.localkv.caches import eviction
+from qstore.localkv.caches.layout import digest
 from tests.support.backends import IN_CI, SHARED, parameters
 
 pytestmark = pytest.mark.parametrize("backend", parameters(SHARED, (*IN_CI, "async")), indirect=True)
@@ -64,6 +65,53 @@ def test_a_cache_stays_near_its_bound_and_evicts_no_other_key(backend, monkeypat
     assert len(kv.get_many(others)) == len(others)
 
 
+@pytest.fixture
+def short_ranges(monkeypatch):
+    """Let each write examine the cache from the lowest hash on, 10 entries at a time."""
+    monkeypatch.setattr(eviction, "draw", lambda: 0)
+    monkeypatch.setattr(eviction, "ROWS", 10)
+
+
+def fill(kv, count, size):
+    kv.put_many({f"cache:pages:sha256:{digest(str(number))}": bytes(size) for number in range(count)})
+
+
+def large_page():
+    """Return a text that fills about an eighth of a MiB after compression."""
+    return Random(0).randbytes(120_000).hex()
+
+
+@pytest.mark.usefixtures("short_ranges")
+def test_a_half_empty_cache_keeps_a_large_value_among_small_ones(backend):
+    kv = backend.localkv()
+    fill(kv, count=200, size=1000)
+    pages = kv.cache("pages", str, ttl=None, max_size=MIB)
+    pages.put("large", large_page())
+    assert pages.get("large") is not None
+    assert pages.clear() == 201
+
+
+@pytest.mark.usefixtures("short_ranges")
+def test_a_range_that_grows_around_all_hashes_counts_each_entry_once(backend):
+    kv = backend.localkv()
+    fill(kv, count=12, size=100_000)
+    pages = kv.cache("pages", str, ttl=None, max_size=MIB)
+    kv.put("cache:pages:sha256:" + "0" * 64, bytes(200_000))
+    pages.put("small", "text")
+    size = sum(len(value) for _, value in kv.iter_prefix("cache:pages:"))
+    assert eviction.TARGET * MIB - 200_000 < size <= eviction.TARGET * MIB
+
+
+@pytest.mark.usefixtures("short_ranges")
+def test_a_range_stops_growing_at_its_limit(backend, monkeypatch):
+    monkeypatch.setattr(eviction, "MOST_ROWS", 20)
+    kv = backend.localkv()
+    fill(kv, count=200, size=1000)
+    pages = kv.cache("pages", str, ttl=None, max_size=MIB)
+    pages.put("large", large_page())
+    assert pages.get("large") is None
+
+
 def test_expired_entries_are_evicted_first(backend, clock, monkeypatch):
     monkeypatch.setattr(eviction, "draw", lambda: 0)  # each write examines the cache
     monkeypatch.setattr(eviction, "OVERHEAD", MIB // 12)  # nine entries fit
@@ -79,7 +127,7 @@ def test_expired_entries_are_evicted_first(backend, clock, monkeypatch):
 
 
 def test_a_failed_eviction_does_not_fail_the_write(backend, monkeypatch, caplog):
-    def read_range(_bound, table, _first):
+    def read_range(_bound, table, _first, _rows):
         yield table.database.read(lambda _: 1 / 0)
 
     monkeypatch.setattr(eviction, "draw", lambda: 0)
