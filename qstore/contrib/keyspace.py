@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from contextlib import suppress
+from functools import lru_cache
 
 from qstore.backends.sqlite.file import Durability
 from qstore.backends.urls import Target
@@ -12,7 +13,7 @@ from qstore.contrib.shared_stores import POOL_SIZE, LazyStore, store_at
 from qstore.errors import InvalidInput, InvalidType
 from qstore.localkv import LocalKvRepository
 from qstore.localkv.arguments import OWN_PREFIX
-from qstore.localkv.caches.eviction import bound_of
+from qstore.localkv.caches.eviction import bound_of, log
 from qstore.localkv.caches.layout import HASHED, digest
 from qstore.localkv.lock_state import LONGEST_NAME
 from qstore.localkv.repository import table_of
@@ -59,6 +60,8 @@ class Keyspace:
             )
         self._bound = bound_of(prefix, max_size)
         self._hashes_all = hash_keys or max_size is not None
+        self._max_size = max_size
+        self._must_compare_bounds = self._hashes_all  # no bound evicts unhashed keys
         pool_size = check_int("pool_size", pool_size, at_least=1)
         self._store: LocalKvRepository | LazyStore
         if localkv is None:
@@ -131,5 +134,35 @@ class Keyspace:
         return self._bound is None or len(value) <= self._bound.largest_value(table_of(self.kv))
 
     def _make_room(self, sizes: Iterable[int]) -> None:
+        if self._must_compare_bounds:  # only the opened store tells which table this is
+            self._must_compare_bounds = False
+            self._warn_of_another_bound()
         if self._bound is not None:
             in_sequence(self._bound.after_write(table_of(self.kv), sizes))
+
+    def _warn_of_another_bound(self) -> None:
+        max_sizes = _max_sizes_at(_place_of(self.kv), self._prefix)
+        if self._max_size in max_sizes:
+            return
+        max_sizes.append(self._max_size)
+        if max_sizes.index(self._max_size) == 1:  # a third bound causes no further warning
+            log.warning(
+                "two caches with the prefix %r have max_size=%s and max_size=%s, so the smaller bound evicts the"
+                " entries of both. Give each cache its own prefix",
+                self._prefix,
+                max_sizes[0],
+                self._max_size,
+            )
+
+
+def _place_of(kv: LocalKvRepository) -> Hashable:
+    """Return a value that is equal for the repositories of one table, and keeps no engine alive."""
+    database = table_of(kv).database
+    schemas = database.engine.get_execution_options().get("schema_translate_map") or {}
+    return database.engine.url, database.context.names, frozenset(schemas.items())
+
+
+@lru_cache(maxsize=1000)
+def _max_sizes_at(_place: Hashable, _prefix: str) -> list[int | None]:
+    """Return the list in which this process collects the different bounds of a prefix."""
+    return []

@@ -8,7 +8,7 @@ pytest.importorskip("limits", reason="the extra test-all contains it")
 
 from dogpile.cache import make_region
 
-from qstore import InvalidInput
+from qstore import InvalidInput, LocalKvRepository
 from qstore.contrib.flask_caching import QstoreCache
 from qstore.contrib.limits import QstoreStorage
 from qstore.localkv.caches import eviction
@@ -53,6 +53,24 @@ def test_rate_limits_and_transactions_refuse_a_bound(kv, kv_engine):
         QstoreStorage(localkv=kv, max_size=MIB)
     with kv_engine.connect() as connection, pytest.raises(InvalidInput, match="on an engine"):
         QstoreCache(localkv=kv.within(connection), max_size=MIB)
+
+
+@pytest.mark.parametrize("option", ["url", "localkv"])
+@pytest.mark.parametrize("other", [{"max_size": 2 * MIB}, {"hash_keys": True}])
+def test_two_bounds_for_one_prefix_cause_one_warning(kv, kv_url, caplog, option, other):
+    place = {"url": kv_url} if option == "url" else {"localkv": kv}
+    for options in [{"max_size": MIB}, other, other, {"max_size": 3 * MIB}]:
+        QstoreCache(**place, **options).set("a", 1)
+    assert caplog.text.count("its own prefix") == 1
+
+
+def test_caches_that_keep_their_own_bounds_cause_no_warning(kv, tmp_path, caplog):
+    for options in [{"max_size": MIB}, {"max_size": MIB}, {"max_size": 2 * MIB, "prefix": "other:"}, {}]:
+        QstoreCache(localkv=kv, **options).set("a", 1)
+    for size in 2 * MIB, 3 * MIB:
+        with LocalKvRepository.open(tmp_path / f"{size}.sqlite") as elsewhere:
+            QstoreCache(localkv=elsewhere, max_size=size).set("a", 1)
+    assert not caplog.records
 
 
 def test_dogpile_warns_of_a_max_size_that_it_ignores(kv, caplog):
