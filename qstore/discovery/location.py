@@ -14,11 +14,11 @@ from qstore.backends.binds import Bind, engine_of, reading
 from qstore.backends.database.errors import display_name, translating_errors
 from qstore.backends.database.inspection import StoreState, inspect_activity, inspect_store
 from qstore.backends.sql import Statement
-from qstore.discovery.queue_names import unique_names
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.formats.format import DEAD_LETTERS
 from qstore.formats.naming import MYSQL, Names, Naming
 from qstore.mounting.metadata import add_tables
+from qstore.mounting.queue_names import unique_names
 from qstore.stores import ACTIVITY, ALL_STORES, QUEUES, Store
 
 

@@ -18,7 +18,10 @@ from qstore.backends.targets import read_target
 from qstore.backends.urls import Target, is_directory, of_file, of_store
 from qstore.common.passwords import without_passwords
 from qstore.discovery.location import StoreLocation, with_unique_names
-from qstore.discovery.queue_names import (
+from qstore.errors import FormatError, InvalidInput, QstoreError
+from qstore.formats import FORMATS
+from qstore.formats.naming import MYSQL, NATIVE, SERVER, Naming
+from qstore.mounting.queue_names import (
     ListedStore,
     mounts_of,
     naming_of_queue,
@@ -26,9 +29,6 @@ from qstore.discovery.queue_names import (
     stores_in_files,
     stores_in_tables,
 )
-from qstore.errors import FormatError, InvalidInput, QstoreError
-from qstore.formats import FORMATS
-from qstore.formats.naming import MYSQL, NATIVE, SERVER, Naming
 from qstore.stores import QUEUES
 
 _ON_POSTGRESQL = text("""

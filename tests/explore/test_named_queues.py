@@ -28,7 +28,7 @@ from qstore import (
     open_view,
 )
 from qstore.cli import app
-from qstore.discovery.queue_names import stores_in_tables
+from qstore.mounting.queue_names import stores_in_tables
 from tests.support import postgres
 from tests.support.cli_runner import run
 

@@ -22,10 +22,10 @@ from qstore import (
     open_engine,
 )
 from qstore.cli import app
-from qstore.discovery.queue_names import mounts_of
 from qstore.discovery.search import find_stores
 from qstore.formats import ACTIVITY
 from qstore.models import ActivityPause
+from qstore.mounting.queue_names import mounts_of
 from tests.migration.outputs import command
 from tests.support.file_state import opened, table_names
 from tests.support.situations import disposed
