@@ -45,6 +45,7 @@ class TaskOptions(TypedDict, total=False):
     retry_on: type[BaseException] | tuple[type[BaseException], ...]
     timeout: Seconds
     atomic: bool
+    strict_replay: bool
     keep_result: Seconds | None
     keep_arguments: bool
     expires: Seconds | None
@@ -74,7 +75,7 @@ class Task(Scheduler[P], Generic[P, F]):
     """
 
     def __init__(self, tasks: Catalog, function: F, options: Mapping[str, Any]) -> None:
-        parameters = Parameters(function, takes_context=_takes_context(options))
+        parameters = Parameters(function, takes_context=_flag(options, "context"))
         update_wrapper(self, function, updated=())
         self.tasks = tasks
         self.function = function
@@ -92,6 +93,7 @@ class Task(Scheduler[P], Generic[P, F]):
         self.message_options = _message_options(options)
         """The options that replace the worker's settings for the calls of this task."""
         self.keep_result, self.keep_arguments, self.expires = _call_options(options)
+        self.strict_replay = _flag(options, "strict_replay")
         super().__init__(self)
         if self.group is not None:
             if not self._options.is_ordered:
@@ -287,17 +289,18 @@ def check_defaults(tasks: TaskQueues, defaults: Mapping[str, Any] | None) -> dic
             expected = f"expected options that tasks can share ({', '.join(SHARED_OPTIONS)})"
             raise InvalidInput("defaults", f"{expected}, found {name!r}")
     tasks.check_queue(defaults.get("queue"))
-    _takes_context(defaults)
+    _flag(defaults, "context")
+    _flag(defaults, "strict_replay")
     _message_options(defaults)
     _call_options(defaults)
     _limits_in(defaults)
     return dict(defaults)
 
 
-def _takes_context(options: Mapping[str, Any]) -> bool:
-    value = options.get("context", False)
+def _flag(options: Mapping[str, Any], name: str, *, default: bool = False) -> bool:
+    value = options.get(name, default)
     if not isinstance(value, bool):
-        raise InvalidType.of("context", value, "bool")
+        raise InvalidType.of(name, value, "bool")
     return value
 
 
@@ -314,9 +317,7 @@ def _limits_in(options: Mapping[str, Any]) -> Sequence[Limit]:
 
 def _call_options(options: Mapping[str, Any]) -> tuple[float | None, bool, float | None]:
     """Check `keep_result`, `keep_arguments` and `expires`."""
-    keep_arguments = options.get("keep_arguments", True)
-    if not isinstance(keep_arguments, bool):
-        raise InvalidType.of("keep_arguments", keep_arguments, "bool")
+    keep_arguments = _flag(options, "keep_arguments", default=True)
     return _duration(options, "keep_result"), keep_arguments, _duration(options, "expires")
 
 
