@@ -1,4 +1,4 @@
-"""An application changes the schema or the prefix of its stores, or the name of a queue. Its rows stay behind."""
+"""An application changes the schema or the prefix of its stores, or a queue's name or kind. Its rows stay behind."""
 
 import re
 from pathlib import Path
@@ -40,6 +40,7 @@ def left_behind(caplog):
         ({"queues": ["mails"]}, {"queues": ["letters"]}, ["qstore_mails_localqueue_"]),
         ({"queues": ["mails"]}, {"queues": ["mails", "letters"]}, []),
         ({"queues": ["mails"]}, {"ordered_queues": ["orders"]}, []),
+        ({"stores": "localqueue"}, {"stores": ["localqueue", "transport"]}, []),
     ],
 )
 def test_autogenerate_warns_of_an_unmounted_store_of_the_same_kind(
@@ -50,6 +51,20 @@ def test_autogenerate_warns_of_an_unmounted_store_of_the_same_kind(
     script = revisions.autogenerate(empty_engine)
     assert left_behind(caplog) == tables
     assert script.count("# WARNING") == len(tables)
+    revisions.upgrade(empty_engine)
+    revisions.check(empty_engine)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "table"),
+    [("queues", "ordered_queues", "qstore_mails_localqueue_"), ("ordered_queues", "queues", "qstore_mails_transport_")],
+)
+def test_autogenerate_warns_of_a_queue_that_changes_its_kind(empty_engine, tmp_path, caplog, before, after, table):
+    mounted(**{before: ["mails"]}).create_all(empty_engine)
+    revisions = Revisions(tmp_path / "revisions", mounted(**{after: ["mails"]}))
+    script = revisions.autogenerate(empty_engine)
+    assert left_behind(caplog) == [table]
+    assert script.count("# WARNING") == 1
     revisions.upgrade(empty_engine)
     revisions.check(empty_engine)
 
