@@ -212,6 +212,7 @@ class RunningCall:
                 Checkpoints(self.stored, self.message, session, self.stores, self.attempt, clock, self.commit_in_test),
                 self.task.other_groups(self.stored.group),
                 self.task.tasks.payload_limit,
+                is_strict=self.task.strict_replay,
             )
             self.has_steps = True
         return self.step_log

@@ -17,6 +17,7 @@ from qstore.tasks.steps.caught import CaughtErrors
 from qstore.tasks.steps.checkpoints import Checkpoints
 from qstore.tasks.steps.retries import StepRetries
 from qstore.tasks.steps.state import RunState
+from qstore.tasks.steps.strict import with_place
 from qstore.tasks.steps.undos import Undos
 from qstore.worker.deciding import Outcome
 from qstore.worker.outcomes import storable
@@ -52,9 +53,13 @@ class StepRunner:
         options: MessageOptions | None,
         *,
         is_undoable: bool = False,
+        place: str | None = None,
     ) -> Checkpoint:
-        """Run a step, with its retries if it has options. Returns the checkpoint of its result or of its last error."""
-        run_once = partial(self._run_once, name, result, call, is_undoable=is_undoable)
+        """Run a step, with its retries if it has options. Returns the checkpoint of its result or of its last error.
+
+        `place` is stored in that checkpoint, for `strict_replay`.
+        """
+        run_once = partial(self._run_once, name, result, call, is_undoable=is_undoable, place=place)
         if options is None:
             outcome = run_once()
         else:
@@ -88,7 +93,9 @@ class StepRunner:
             return None
         return StepFailure(name, storable(error[:LONGEST_ERROR]), float(started_at), float(max(started_at, ended_at)))
 
-    def _run_once(self, name: str, result: Parameters, call: Callable[[], Any], *, is_undoable: bool) -> Checkpoint:
+    def _run_once(
+        self, name: str, result: Parameters, call: Callable[[], Any], *, is_undoable: bool, place: str | None
+    ) -> Checkpoint:
         """Run a step, and store its result or return its error. Errors of its flush and its commit count as its own.
 
         Returns the checkpoint of the result or the error. An exception that interrupts the run, such as a shutdown, is
@@ -110,6 +117,7 @@ class StepRunner:
             encoded = results.encode(name, result, value, self._max_payload, checkpoints)
             self._refuse_lost_changes()
             step = Checkpoint(name, "step", encoded, checkpoints.now(), started_at)
+            step = with_place(step, place)
             if is_undoable:
                 step = with_undo(step)
             outcome = checkpoints.store_result(step)
@@ -122,6 +130,7 @@ class StepRunner:
             if self._state.interruption is not None or self._errors.interrupts(error):
                 raise
             outcome = self._errors.add(name, error, started_at)
+            outcome = with_place(outcome, place)
             if not self._undos.have_begun:
                 self._last_error = outcome
         finally:

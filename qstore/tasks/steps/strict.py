@@ -1,0 +1,90 @@
+"""`strict_replay`: stops a run that begins a new step, sleep or wait where an earlier run went on to another step.
+
+The *place* of a step is a hash of the name of the newest step that its run had passed. A strict task stores it with the
+step's result or error. The order of the checkpoints cannot replace it: they include the cleanups and fallbacks of
+earlier runs, and `from_step` can leave a gap among them. So a step that was stored without a place stops no run.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Set as AbstractSet
+from functools import cached_property
+from hashlib import sha256
+
+from qstore.calls.steps import BEGUN, Checkpoint
+from qstore.errors import short_repr
+from qstore.tasks.steps import StepMisuse
+from qstore.tasks.steps.checkpoints import Checkpoints
+
+_PLACE = re.compile(r'\{(?:"undo": true, )?"place": "(\w+)"')
+"""Finds the place at the start of a checkpoint's JSON, without parsing a large result."""
+
+_OUTCOMES = ("step", "error")
+"""The kinds of the steps that a later run replays."""
+
+
+class StrictReplay:
+    """Follows one run through its steps. `seen`: the names that the run has reached, which the caller keeps current."""
+
+    def __init__(self, checkpoints: Checkpoints, seen: AbstractSet[str]) -> None:
+        self._checkpoints = checkpoints
+        self._seen = seen
+        self._previous_name = BEGUN.name
+        self._newest = BEGUN
+        """Of the steps that this run has passed, the step that has started last."""
+        self._is_on_detour = False
+        """Whether the task has handled an error of its own since that step."""
+        self.place: str | None = None
+        """The place to store with the current step."""
+
+    def reach(self, name: str, *, handles_own_error: bool) -> None:
+        """Note that the run has reached a step, sleep or wait. Raises StepMisuse if it is new and displaces a step.
+
+        `handles_own_error`: whether the task is handling an error that no step or wait has raised. Other runs need not
+        have that error, so its cleanups have no place.
+        """
+        stored = self._checkpoints.stored
+        previous = stored.get(self._previous_name, BEGUN)
+        self._previous_name = name
+        if previous.kind in _OUTCOMES and previous.started_at >= self._newest.started_at:
+            self._newest = previous
+            self._is_on_detour = False
+        if handles_own_error:
+            self._is_on_detour = True
+        if self._is_on_detour:
+            self.place = None
+            return
+        self.place = sha256(self._newest.name.encode()).hexdigest()[:12]
+        if name in stored:
+            return
+        for step in self._steps_by_place.get(self.place, ()):
+            # If a retry has called a failed step again, its new outcome can lead to other steps.
+            is_outdated = step.started_at <= self._newest.started_at
+            if not is_outdated and step.name not in self._seen:
+                raise _other_path(name, step.name)
+
+    @cached_property
+    def _steps_by_place(self) -> dict[str, list[Checkpoint]]:
+        """The steps that were stored before the first new step of this run."""
+        steps: dict[str, list[Checkpoint]] = {}
+        for step in self._checkpoints.stored.values():
+            match = _PLACE.match(step.result or "")
+            if match and step.kind in _OUTCOMES:
+                steps.setdefault(match[1], []).append(step)
+        return steps
+
+
+def with_place(step: Checkpoint, place: str | None) -> Checkpoint:
+    """Return the checkpoint of a step's result or error with its place, if it has a place."""
+    if place is None:
+        return step
+    return step._replace(result=f'{{"place": "{place}", ' + (step.result or "").removeprefix("{"))
+
+
+def _other_path(new: str, stored: str) -> StepMisuse:
+    return StepMisuse(
+        f"strict_replay: the step {short_repr(new)} is new to this call, but an earlier run went on to"
+        f" {short_repr(stored)} here. Either the code has changed: retry the call under the code that stored its steps."
+        " Or the task depends on a value that it reads outside a step: read it in a step"
+    )
