@@ -10,8 +10,9 @@ import asyncio
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
@@ -21,6 +22,7 @@ from typing import Any, Generic, TypeVar
 
 from sqlalchemy.exc import SQLAlchemyError
 
+from qstore.backends.database.watcher import threads_are_greenlets
 from qstore.errors import QstoreError, StoreBusy
 
 SLOW_FAILURE = 1.0
@@ -219,13 +221,34 @@ class EmitLine(_EmitLine[threading.Event]):
         batch = self._start_batch(first, value)
         if batch is None:
             write([value])
-            return
+        elif threads_are_greenlets():  # a `gevent.Timeout` of the first emit must not interrupt the write of the others
+            _in_own_thread(partial(self._write, batch, write))
+        else:
+            self._write(batch, write)
+
+    def _write(self, batch: _Batch[threading.Event], write: Callable[[list[bytes]], None]) -> None:
         try:
             write(batch.values)
         except BaseException as error:
             self._end_batch(batch, error)
             raise
         self._end_batch(batch, None)
+
+
+def _in_own_thread(function: Callable[[], None]) -> None:
+    """Call a function, and wait for its end. If the caller is interrupted, the function goes on."""
+    outcome: Future[None] = Future()
+
+    def call() -> None:
+        try:
+            function()
+        except BaseException as error:  # noqa: BLE001  the caller gets it
+            outcome.set_exception(error)
+        else:
+            outcome.set_result(None)
+
+    threading.Thread(target=copy_context().run, args=[call], name="qstore emits").start()
+    outcome.result()
 
 
 class AsyncEmitLine(_EmitLine[asyncio.Event]):

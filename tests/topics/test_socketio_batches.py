@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from queue import Queue
@@ -244,3 +246,40 @@ def test_with_a_repository_of_the_application_each_emit_writes_for_its_own_tenan
     assert emitter.allow_write() == ["b"]
     last.result(PATIENCE)
     emitter.submit(kv.close).result(PATIENCE)
+
+
+WITH_GEVENT = """
+from gevent import monkey
+monkey.patch_all()
+
+import sys
+import gevent
+from gevent.queue import Channel
+from qstore.contrib.socketio import QstoreManager
+from qstore.localkv.topics import publishing
+
+writes, answers = Channel(), Channel()
+
+def held_write(database, topic, values, ttl):
+    writes.put(len(values))
+    answers.get()
+
+publishing.publish_now = held_write
+manager = QstoreManager(sys.argv[1], write_only=True)
+gevent.spawn(manager.emit, "earlier", None)
+writes.get()
+first, follower = [gevent.spawn(manager.emit, name, None) for name in ("first", "follower")]
+gevent.idle()
+answers.put(None)
+assert writes.get() == 2
+first.kill()
+gevent.spawn(answers.put, None)
+follower.get()
+"""
+
+
+def test_killing_the_first_greenlet_of_a_batch_does_not_affect_the_others(tmp_path):
+    pytest.importorskip("gevent", reason="the extra test-all contains it")
+    command = [sys.executable, "-c", WITH_GEVENT, f"sqlite:///{tmp_path}/events.sqlite"]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    assert ended.returncode == 0, ended.stderr
