@@ -6,11 +6,13 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from sqlalchemy import make_url
 
 from qstore import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localkv import lock_state
 from qstore.localkv.caches.layout import digest
 from tests.support.conditions import PATIENCE, wait_until
+from tests.support.databases import async_url
 
 LOCK = f"qstore:lock:cache:pages:sha256:{digest('/')}"
 FOR_EVER = 10 * PATIENCE
@@ -59,7 +61,7 @@ def start_caller(request, kv, kv_url):
             return
         with asyncio.Runner() as runner:
             loop = runner.get_loop()
-            async_kv = runner.run(AsyncLocalKvRepository.open(kv_url))
+            async_kv = runner.run(AsyncLocalKvRepository.open(async_url(make_url(kv_url))))
             running = threads.submit(loop.run_forever)
 
             def start(compute, wait=FOR_EVER):
