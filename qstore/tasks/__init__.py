@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from qstore.tasks.sending.sender import Sender
     from qstore.tasks.sent import Sent
     from qstore.tasks.testing import SentCall
+    from qstore.tasks.unreadable import Unreadable
 
 load_on_use(
     __name__,
@@ -27,6 +28,7 @@ load_on_use(
         "qstore.tasks.sending.sender": ["Sender"],
         "qstore.tasks.sent": ["Sent"],
         "qstore.tasks.testing": ["SentCall"],
+        "qstore.tasks.unreadable": ["Unreadable"],
     },
 )
 
@@ -40,5 +42,6 @@ __all__ = [
     "SentCall",
     "Task",
     "Tasks",
+    "Unreadable",
     "current_message",
 ]

@@ -7,7 +7,7 @@ from typing import Any
 
 from qstore.backends.aio.binds import is_async
 from qstore.calls.stores import CallStores
-from qstore.common.validation import check_int, check_list, seconds
+from qstore.common.validation import check_int, seconds
 from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks.defining.task import Catalog
 from qstore.tasks.running.handler import TaskHandler
@@ -40,7 +40,7 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
     is_async_worker = is_async(sessions)
     has_around = options.get("around") is not None
     check_callbacks(options, awaited=is_async_worker)
-    names = _check_queues(tasks, queues)
+    names = tasks.check_queues(queues)
     given_total = options.pop("total_concurrency", None)
     given_priorities = options.pop("priorities", None)
     total, priorities = _check_sharing(tasks, given_total, given_priorities)
@@ -89,15 +89,6 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
         worker.settings.priority = priorities.get(name, 0)
         workers.append(worker)
     return worker_class.combine(workers)
-
-
-def _check_queues(tasks: Catalog, queues: Any) -> list[str]:
-    """Check `queues`, and return the names without repetitions."""
-    given = tasks.all_queues if queues is None else check_list("queues", queues, "names of queues")
-    names = [tasks.check_queue(name, "queues") for name in given]
-    if not names:
-        raise InvalidInput("queues", f"expected some of {', '.join(tasks.all_queues)}, found none")
-    return list(dict.fromkeys(names))
 
 
 def _check_concurrency(tasks: Catalog, concurrency: Any, queues: list[str], *, has_total: bool) -> dict[str, Any]:
