@@ -3,6 +3,7 @@
 from qstore.cli import (
     call_actions,
     calls,
+    check,
     dead_letters,
     demo,
     history,
@@ -21,7 +22,7 @@ from qstore.cli import (
 )
 from qstore.cli.group import create_app
 
-_READING = (inspect, calls, history, workers, web)
+_READING = (inspect, calls, check, history, workers, web)
 _CHANGING = (messages, call_actions, signals, dead_letters, pauses, operators, keys)
 
 app = create_app(*_READING, *_CHANGING, work, schedules, transfer, migrate, demo)

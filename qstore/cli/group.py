@@ -14,7 +14,7 @@ from qstore.common.passwords import hide_passwords
 
 SECTIONS = {
     "Inspect": ("stats", "watch", "peek", "explain", "doctor", "web"),
-    "Tasks and workers": ("work", "calls", "cancel", "retry", "signal", "schedules", "history", "workers"),
+    "Tasks and workers": ("work", "check", "calls", "cancel", "retry", "signal", "schedules", "history", "workers"),
     "Queues": ("send", "publish", "receive", "ack", "release", "delete", "purge", "dead-letters", "pause", "resume"),
     "Keys": ("kv",),
     "Tables and backups": ("migrate", "repair", "export", "import", "copy"),

@@ -47,40 +47,40 @@ class TaskHandler(Handler):
         is_async: bool,
         has_around: bool,
     ) -> None:
-        self._tasks = schedules.tasks
+        self.tasks = schedules.tasks
         self._schedules = schedules
-        self._queue = queue
+        self.queue = queue
         self.localkv = localkv
         self.waker = waker
         self.shared_periodic = periodic
         self._plans: dict[Task[..., Any] | None, TaskPlan] = {}
         self.prune = partial(_prune_keys, stores)
-        admission = Admission(self._tasks, stores, waker.hand_over)
+        admission = Admission(self.tasks, stores, waker.hand_over)
         order = OrderAcrossNames(stores, queue)
         keys = UniqueKeys(stores)
         self.early_waking = waker.early
         self._shared = WorkerQueue(
-            queue, self._tasks, stores, admission, keys, order, waker.early, history, is_async, has_around
+            queue, self.tasks, stores, admission, keys, order, waker.early, history, is_async, has_around
         )
 
     @override
     def capabilities(self) -> Capabilities:
         """Return the tasks that the worker can run, also those of other queues, and the schedules of its queue."""
-        tasks = self._tasks.registered.copy()
+        tasks = self.tasks.registered.copy()
         schedules = self._schedules.registered.copy()
         runnable = [task for task in tasks.values() if not task.session_mismatch(is_async=self._shared.is_async)]
         return Capabilities(
             [name for task in runnable for name in (task.name, *task.former_names)],
-            [name for name, schedule in schedules.items() if schedule.task.queue == self._queue],
+            [name for name, schedule in schedules.items() if schedule.task.queue == self.queue],
         )
 
     @override
     def begin_run(self, claims: Claims) -> list[str]:
         """At the worker's start, let the waker reach the claims of this queue. Returns warnings about the tasks."""
-        self.waker.on_woken[self._queue] = claims.end_wait
-        self.waker.takes_next_call[self._queue] = claims.takes_next_message
-        self.waker.early.has_backlog[self._queue] = claims.has_backlog
-        return [f"a task cannot be sent: {problem}" for problem in self._tasks.problems()]
+        self.waker.on_woken[self.queue] = claims.end_wait
+        self.waker.takes_next_call[self.queue] = claims.takes_next_message
+        self.waker.early.has_backlog[self.queue] = claims.has_backlog
+        return [f"a task cannot be sent: {problem}" for problem in self.tasks.problems()]
 
     @override
     def wake_for_drain(self, engine: Engine) -> bool:
@@ -92,14 +92,14 @@ class TaskHandler(Handler):
     @override
     def can_be_atomic(self, *, by_default: bool) -> bool:
         """Whether any task is atomic. `by_default` applies to the tasks that do not set `atomic`."""
-        return any(task.message_options.get("atomic", by_default) for task in self._tasks.registered.copy().values())
+        return any(task.message_options.get("atomic", by_default) for task in self.tasks.registered.copy().values())
 
     @override
     def job_for(self, message: Message, policy: RetryPolicy) -> CallJob:
         """Return the job for a claimed message. The calls of one task share a cached `TaskPlan`."""
         columns = {"group": message.group, "attempts": message.attempt, "enqueued_at": message.enqueued_at}
-        stored = StoredCall.of(self._queue, message.id, message.payload, **columns)
-        task = None if stored is None else self._tasks.lookup(stored.task)
+        stored = StoredCall.of(self.queue, message.id, message.payload, **columns)
+        task = None if stored is None else self.tasks.lookup(stored.task)
         plan = self._plans.get(task)
         if plan is None or plan.worker_policy is not policy:  # with `options_for`, each message can have another policy
             plan = TaskPlan(task, policy, is_async=self._shared.is_async)
