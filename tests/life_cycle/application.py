@@ -53,6 +53,8 @@ class Release:
         definitions: Sequence[Definition],
         reports: SimpleQueue[Any],
         queues: Sequence[str] = QUEUES,
+        *,
+        is_strict: bool = False,
     ) -> None:
         self.name, self.database, self.reports, self.queues = name, database, reports, queues
         unordered = [each for each in queues if each != ORDERED]
@@ -60,7 +62,9 @@ class Release:
         self._request: Any = type("Request", (declarative_base(),), {"__table__": REQUESTS})
         self._options: dict[int, Any] = {}
         for definition in definitions:
-            task = self.tasks.task(self._function(definition), name=definition.name, **definition.options)
+            task = self.tasks.task(
+                self._function(definition), name=definition.name, strict_replay=is_strict, **definition.options
+            )
             where = REQUESTS.c.task == task.name
             self.tasks.on(
                 self._request, created=True, where=where, options=lambda number, owner: self._options[number]

@@ -45,7 +45,8 @@ class History:
         random.choose_features(features)
         self.definitions = random.definitions()
         reports: SimpleQueue[Any] = SimpleQueue()
-        self.releases = [Release("the present code", database, self.definitions, reports)]
+        is_strict = seed % 3 > 0  # the model does not know `strict_replay`, which must stop no call
+        self.releases = [Release("the present code", database, self.definitions, reports, is_strict=is_strict)]
         if "old worker" in random.features and not in_test:
             queues = ("default", "orders") if random.chance(0.6, "queues") else QUEUES
             known = [each for each in self.definitions[random.chance(0.7) :] if each.options["queue"] in queues]

@@ -1,6 +1,6 @@
 """Random workflows with retries, fallbacks and undos have the effects of one run, however a worker is disturbed.
 
-For other seeds, pass `--seed`.
+Two in three have `strict_replay`, which must stop none of them. For other seeds, pass `--seed`.
 """
 
 import asyncio
@@ -29,10 +29,11 @@ DELAY = 60
 class Disturbed(Interpreter):
     """Sends a program as a call. Some attempts of its steps and undos are interrupted before they reach the service."""
 
-    def __init__(self, app, rng, name, program, cancel_at):
+    def __init__(self, app, rng, name, program, cancel_at, *, is_strict):
         super().__init__(name, program, cancel_at)
         self.app, self.rng, self.interrupted, self.cancellations = app, rng, set(), []
-        self.call = workflow(app, name=name, retry_on=(), max_attempts=10)(self._run).send(app.engine)
+        task = workflow(app, name=name, retry_on=(), max_attempts=10, strict_replay=is_strict)(self._run)
+        self.call = task.send(app.engine)
 
     async def _run(self, flow):
         self.flow = flow
@@ -98,7 +99,8 @@ def test_a_disturbed_workflow_has_the_effects_of_one_undisturbed_run(each_app, s
         )
         moments = [each for each in Undisturbed(name, program).moments if each.kind == kind]
         cancel_at = rng.choice(moments[: (len(moments) + 1) // 2] or [None])  # early, so that further steps follow
-        runs[Disturbed(app, rng, name, program, cancel_at)] = Undisturbed(name, program, cancel_at)
+        run = Disturbed(app, rng, name, program, cancel_at, is_strict=number % 3 > 0)
+        runs[run] = Undisturbed(name, program, cancel_at)
     for _ in range(200):
         app.drain()
         for run in runs:
