@@ -234,7 +234,7 @@ class ReceiptWithCurrency(Receipt):
 @pytest.mark.parametrize("strict_replay", [False, True])
 def test_the_error_for_a_result_that_no_longer_fits_names_its_step_and_the_remedy(each_app, strict_replay):
     app = each_app
-    model = Receipt
+    model: type[Receipt] = Receipt
 
     @workflow(app, max_attempts=2, strict_replay=strict_replay)
     async def order(flow):
