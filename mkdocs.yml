@@ -71,6 +71,7 @@ nav:
           - coming-from.md
       - Operations:
           - workers.md
+          - deploying.md
           - application.md
           - middleware.md
           - dashboard.md

@@ -179,6 +179,10 @@ def _run_command(command: str) -> int:
         done = run("-c", WORK.format(words))
         print(done.stdout, done.stderr)
         return done.returncode
+    if words[:2] == ["qstore", "check"]:  # this process can have imported another version of the tasks
+        done = run("-m", *words)
+        print(done.stdout, done.stderr)
+        return done.returncode
     if words[0] != "qstore" or set(words) & {"|", ">", "<", "&&", "&"}:
         return subprocess.run(["bash", "-c", command], timeout=100, check=False).returncode
     if words[1] == "web" or "--web" in words:
@@ -198,6 +202,8 @@ def _run_qstore(words: list[str]) -> int:
 
 def _expected(command: str) -> tuple[int, ...]:
     """The exit codes after which a command has worked."""
+    if command.endswith("# exits with 1"):
+        return (1,)
     if "| jq " in command:
         return (0, 127)  # 127: this machine has no jq
     # 1: the message was handled; this machine's SQLite has a known bug.
