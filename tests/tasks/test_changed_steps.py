@@ -87,6 +87,33 @@ def test_only_a_new_step_in_the_place_of_a_stored_step_is_stopped(app, names, st
     assert app.calls == ["a", "b", *new_effects]
 
 
+@pytest.mark.parametrize(
+    ("names", "state", "new_effects"), [("a renamed nap", "dead", []), ("a b nap c", "succeeded", ["c"])]
+)
+def test_the_option_also_protects_a_call_that_was_asleep_when_it_was_turned_on(app, names, state, new_effects):
+    call = begin_order(deploy(app, "a b nap", strict_replay=False))
+    pass_sleeps(deploy(app, names))
+    assert state_of(app, call) == state
+    assert app.calls == ["a", "b", *new_effects]
+
+
+def test_a_cleanup_that_sleeps_does_not_stop_the_next_run(app):
+    connect = failing([], "connect", OSError())
+
+    async def order(flow):
+        try:
+            connect()
+        except OSError:
+            await flow.run("alert", flow.note, "alert")
+            await flow.sleep("pause", 60)
+        await flow.run("charge", flow.note, "charge")
+
+    send_strict(app, order)
+    pass_sleeps(app)
+
+    assert app.notes() == ["alert", "charge"]
+
+
 def test_a_renamed_step_runs_once_the_option_is_off(app):
     begin_order(deploy(app, "charge nap"))
     pass_sleeps(deploy(app, "pay nap", strict_replay=False))

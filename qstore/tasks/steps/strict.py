@@ -2,7 +2,10 @@
 
 The *place* of a step is a hash of the name of the newest step that its run had passed. A strict task stores it with the
 step's result or error. The order of the checkpoints cannot replace it: they include the cleanups and fallbacks of
-earlier runs, and `from_step` can leave a gap among them. So a step that was stored without a place stops no run.
+earlier runs, and `from_step` can leave a gap among them.
+
+A step that was stored without the option has no place. It counts only if its run went on to a sleep or wait, which a
+cleanup rarely does.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import re
 from collections.abc import Set as AbstractSet
 from functools import cached_property
 from hashlib import sha256
+from operator import attrgetter
 
 from qstore.calls.steps import BEGUN, Checkpoint
 from qstore.errors import short_repr
@@ -19,6 +23,11 @@ from qstore.tasks.steps.checkpoints import Checkpoints
 
 _PLACE = re.compile(r'\{(?:"undo": true, )?"place": "(\w+)"')
 """Finds the place at the start of a checkpoint's JSON, without parsing a large result."""
+
+_DETOUR = "detour"
+"""The place of a cleanup, which other runs need not reach."""
+
+_FAILURES = ("failed", "forgotten error")
 
 _OUTCOMES = ("step", "error")
 """The kinds of the steps that a later run replays."""
@@ -35,14 +44,14 @@ class StrictReplay:
         """Of the steps that this run has passed, the step that has started last."""
         self._is_on_detour = False
         """Whether the task has handled an error of its own since that step."""
-        self.place: str | None = None
+        self.place = ""
         """The place to store with the current step."""
 
     def reach(self, name: str, *, handles_own_error: bool) -> None:
         """Note that the run has reached a step, sleep or wait. Raises StepMisuse if it is new and displaces a step.
 
         `handles_own_error`: whether the task is handling an error that no step or wait has raised. Other runs need not
-        have that error, so its cleanups have no place.
+        have that error, so its cleanups are a detour.
         """
         stored = self._checkpoints.stored
         previous = stored.get(self._previous_name, BEGUN)
@@ -53,12 +62,12 @@ class StrictReplay:
         if handles_own_error:
             self._is_on_detour = True
         if self._is_on_detour:
-            self.place = None
+            self.place = _DETOUR
             return
         self.place = sha256(self._newest.name.encode()).hexdigest()[:12]
         if name in stored:
             return
-        for step in self._steps_by_place.get(self.place, ()):
+        for step in (*self._steps_by_place.get(self.place, ()), *self._skipped_steps_without_place):
             # If a retry has called a failed step again, its new outcome can lead to other steps.
             is_outdated = step.started_at <= self._newest.started_at
             if not is_outdated and step.name not in self._seen:
@@ -73,6 +82,15 @@ class StrictReplay:
             if match and step.kind in _OUTCOMES:
                 steps.setdefault(match[1], []).append(step)
         return steps
+
+    @cached_property
+    def _skipped_steps_without_place(self) -> list[Checkpoint]:
+        """The steps without a place that precede a sleep or wait, if this run reached neither before a new step."""
+        stored = self._checkpoints.stored.values()
+        skipped = [step for step in stored if step.name not in self._seen and not step.is_marker]
+        last_wait = max((step.started_at for step in skipped if step.kind not in _OUTCOMES + _FAILURES), default=0)
+        earlier = [step for step in skipped if step.kind in _OUTCOMES and step.started_at < last_wait]
+        return sorted((step for step in earlier if not _PLACE.match(step.result or "")), key=attrgetter("started_at"))
 
 
 def with_place(step: Checkpoint, place: str | None) -> Checkpoint:
