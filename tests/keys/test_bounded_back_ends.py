@@ -65,8 +65,8 @@ def test_two_bounds_for_one_prefix_cause_one_warning(kv, kv_url, caplog, option,
 
 
 def test_caches_that_keep_their_own_bounds_cause_no_warning(kv, tmp_path, caplog):
-    for options in [{"max_size": MIB}, {"max_size": MIB}, {"max_size": 2 * MIB, "prefix": "other:"}, {}]:
-        QstoreCache(localkv=kv, **options).set("a", 1)
+    for prefix, max_size in [("one:", MIB), ("one:", MIB), ("other:", 2 * MIB), ("one:", None)]:
+        QstoreCache(localkv=kv, prefix=prefix, max_size=max_size).set("a", 1)
     for size in 2 * MIB, 3 * MIB:
         with LocalKvRepository.open(tmp_path / f"{size}.sqlite") as elsewhere:
             QstoreCache(localkv=elsewhere, max_size=size).set("a", 1)
