@@ -49,10 +49,14 @@ class MountScan:
         self._bind = bind
         self._mount = mount
         self._clock = clock
+        # A new table for each page would fill the engine's cache of compiled statements.
+        self._steps = table(mount, ACTIVITY.name, "steps", "queue", "message_id")
         with connected(MountedPlace(LOCALKV.name, LOCALKV.name, mount, mount, bind)) as connection:
             schema = mount.translated(connection.get_execution_options()).schema
             tables = inspect(connection).get_table_names(schema=schema)
             database = display_name(connection.engine)
+        self.schema = schema
+        """The schema that is read, unless the connection decides."""
         self._tables = {name.lower() for name in tables}  # MySQL can fold the case
         self._stores = stores_in_tables(tables, mount)
         if not self._stores:
@@ -95,7 +99,7 @@ class MountScan:
         if not calls or not self.has_table(self._mount, ACTIVITY.name, "steps"):
             return set()
         ids = {call.id for call in calls}
-        steps = table(self._mount, ACTIVITY.name, "steps", "queue", "message_id").c
+        steps = self._steps.c
         query = select(steps.message_id).where(steps.queue == queue.name, steps.message_id.between(min(ids), max(ids)))
         return ids & {id for (id,) in _read(queue, query.distinct())}
 

@@ -35,7 +35,7 @@ _CHANGES_OF_CODE = {
 }
 
 _ALTERNATIVES = {
-    "call": "Or cancel the calls",
+    "call": "Or deploy after the calls have ended",
     "dead": "This matters only if you want to retry the calls",
     "schedule": "Or remove the schedules, and make them again",
 }
@@ -64,9 +64,9 @@ def check(
 
     Exit code 1 if a task cannot be sent, or a call or schedule cannot be read. Dead calls are only a hint.
 
-    --json prints one object for each Tasks of the worker. Its keys are database, queues, calls, calls_with_steps,
-    schedules, unsendable (the problems of `tasks.check()`), findings and ok. A finding has the keys task, queue, kind,
-    problem, count, examples and remedy.
+    --json prints one object for each Tasks of the worker. Its keys are database, schema, queues, calls,
+    calls_with_steps, schedules, unsendable (the problems of `tasks.check()`), findings and ok. A finding has the keys
+    task, queue, kind, problem, count, examples and remedy.
     """
     with closing(asyncio.Runner()) as runner:
         worker = find_worker(target, runner)
@@ -99,6 +99,7 @@ class _Result:
     def as_json(self) -> dict[str, Any]:
         return {
             "database": self.database,
+            "schema": self.report.schema,
             "queues": self.queues,
             "calls": self.report.calls,
             "calls_with_steps": self.report.calls_with_steps,
@@ -111,6 +112,8 @@ class _Result:
     def lines(self) -> Iterator[str]:
         report = self.report
         yield f"database: {self.database}"
+        if report.schema is not None:
+            yield f"schema: {report.schema}"
         yield f"queues: {', '.join(self.queues)}"
         yield f"read: {counted(report.calls, 'call')} and {counted(report.schedules, 'schedule')}"
         if self.other_queues:

@@ -87,6 +87,7 @@ class Finding(NamedTuple):
 class Report:
     """The findings of a check, and how much it has read."""
 
+    schema: str | None = None
     calls: int = 0
     calls_with_steps: int = 0
     schedules: int = 0
@@ -166,6 +167,7 @@ class Check:
         """Read all calls and schedules."""
         mounted = self._tasks.stores
         scan = MountScan(self._bind, mounted.naming, self._tasks.clock)
+        self._report.schema = scan.schema
         declared = [scan.queue(name, mounted.queue(name).store) for name in self._queues]
         for queue in (*declared, *scan.undeclared_queues()):
             problem_of = self._problem_of_call if queue in declared else partial(self._problem_of_queue, queue)
@@ -218,7 +220,10 @@ class Check:
         if self._tasks.lookup(call.task) is None:
             return None
         option = "ordered_queues" if queue.store == TRANSPORT.name else "queues"
-        return _Problem(Cause.QUEUE, f"no worker reads its tables, because {queue.name!r} is no longer in {option}=")
+        message = f"no worker reads its tables, because {queue.name!r} is no longer in {option}="
+        if queue.name in self._tasks.all_queues:
+            message += ". Do not cancel it with this code, for which its ref names a call in the new tables"
+        return _Problem(Cause.QUEUE, message)
 
     def _problem_of_call(self, call: StoredCall) -> _Problem | None:
         task = self._tasks.lookup(call.task)

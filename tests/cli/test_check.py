@@ -150,3 +150,15 @@ def test_a_role_that_can_only_read_is_enough_and_its_password_is_hidden(remind, 
     assert done.returncode == 0
     assert role in done.stdout
     assert "secret" not in done.stdout
+
+
+@pytest.mark.parametrize("empty_engine", [POSTGRESQL], indirect=True)
+def test_the_worker_of_a_tenant_is_checked_in_its_schema(remind, release, empty_engine, tmp_path):
+    tenant = {"schema_translate_map": {None: "north"}}
+    with empty_engine.execution_options(**tenant).begin() as connection:
+        connection.exec_driver_sql("CREATE SCHEMA north")
+        remind.tasks.stores.naming.metadata.create_all(connection)
+    release(f"sessions = sessionmaker(sessions().bind.execution_options(**{tenant}))")
+    done = command.qstore("check", "shop:worker", cwd=tmp_path)
+    assert "schema: north" in done.stdout
+    assert "read: 0 calls" in done.stdout

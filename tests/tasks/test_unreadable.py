@@ -85,6 +85,7 @@ def test_calls_in_a_queue_that_has_changed_its_kind_are_found(each_app, queue, o
     [entry] = unreadable(each_app, swapped)
     assert entry.examples == [call.ref]
     assert option in entry.problem
+    assert "Do not cancel" in entry.problem
     assert unreadable(each_app, swapped, queues=["reports"]) == [entry]
 
 
@@ -163,6 +164,14 @@ def test_the_check_does_not_wait_for_an_open_transaction_and_only_reads(app):
         event.listen(app.engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
         assert examples(new) == [[call.ref], ["ada"]]
         assert not re.search("INSERT|UPDATE|DELETE|SHARE|IMMEDIATE", " ".join(statements))
+
+
+def test_further_pages_compile_no_statements(app, monkeypatch):
+    monkeypatch.setattr(scanning, "PAGE", 1)
+    app.recorder().send_many(app.engine, [{}] * 50)
+    compiled = {}
+    app.tasks.unreadable(app.engine.execution_options(compiled_cache=compiled))
+    assert 0 < len(compiled) < 50
 
 
 def test_a_database_without_the_tables_is_refused(empty_engine):
