@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 
-pytest.importorskip("sqlmodel")
+pytest.importorskip("sqlmodel", reason="the extra test-all contains it")
 
 from sqlmodel import Field, Relationship, SQLModel
 
