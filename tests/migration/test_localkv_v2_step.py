@@ -88,6 +88,16 @@ def test_indexes_triggers_views_and_foreign_keys_of_an_application_stay(on_sqlit
     assert run(on_sqlite, "SELECT key FROM {kv} INDEXED BY by_value WHERE value = 'one'") == [("a",)]
 
 
+def test_several_triggers_of_an_application_stay_and_do_not_fire_during_the_upgrade(on_sqlite: Engine) -> None:
+    on_insert = "CREATE TRIGGER added AFTER INSERT ON {kv} BEGIN INSERT INTO log VALUES ('added ' || new.key); END"
+    run(on_sqlite, "CREATE TABLE log (line)", TRIGGER, on_insert)
+    migrate.upgrade(on_sqlite, naming=MOUNTED, to=V2)
+    assert run(on_sqlite, "SELECT * FROM log") == []
+    run(on_sqlite, "DELETE FROM {kv} WHERE key = 'b'")
+    run(on_sqlite, "INSERT INTO {kv} (key, value, version) VALUES ('new', 'value', 'first')")
+    assert run(on_sqlite, "SELECT * FROM log") == [(":gone b",), ("added new",)]
+
+
 def test_an_enforced_foreign_key_is_refused(on_sqlite: Engine) -> None:
     run(on_sqlite, "PRAGMA foreign_keys = ON", *REFERRING)
     with pytest.raises(FormatError, match=r"foreign_keys = OFF.*foreign keys of notes"):
