@@ -264,10 +264,18 @@ def test_every_table_name_has_the_schema_and_sqlite_refuses_it(tmp_path: Path) -
             migrate.upgrade(engine, naming=stores.naming)
 
 
-def test_the_default_schema_of_the_metadata_does_not_apply_to_mounted_tables() -> None:
+def test_the_default_schema_of_the_metadata_applies_to_mounted_tables() -> None:
     metadata = MetaData(schema="app")
     stores = mount(metadata)
-    assert {table.schema for table in metadata.tables.values()} == {stores.naming.schema}
+    assert {table.schema for table in metadata.tables.values()} == {"app"}
+    assert stores.naming.schema == "app"
+
+
+def test_the_schema_argument_overrides_the_default_schema_of_the_metadata() -> None:
+    metadata = MetaData(schema="app")
+    stores = mount(metadata, schema="jobs")
+    assert {table.schema for table in metadata.tables.values()} == {"jobs"}
+    assert stores.naming.schema == "jobs"
 
 
 def test_the_naming_convention_of_the_metadata_does_not_apply_to_mounted_tables(tmp_path: Path) -> None:
