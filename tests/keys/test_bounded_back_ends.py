@@ -38,6 +38,19 @@ def test_every_way_to_write_evicts(kv, monkeypatch, write):
     assert ["sha256:" in key for key, _ in kv.iter_prefix("")] == [True] * 4
 
 
+@pytest.mark.parametrize("write", ["set", "add", "set_many"])
+def test_a_few_large_values_cause_an_eviction(kv, write):
+    cache = QstoreCache(localkv=kv, max_size=8 * MIB)
+    pages = dict.fromkeys("abcdefghij", bytes(MIB))
+    if write == "set_many":
+        cache.set_many(pages)
+    else:
+        for key, page in pages.items():
+            getattr(cache, write)(key, page)
+    stored = sum(len(value) for _, value in kv.iter_prefix(""))
+    assert 4 * MIB < stored <= 8 * MIB
+
+
 def test_a_too_large_value_removes_the_old_one_except_in_add(kv):
     cache = QstoreCache(localkv=kv, max_size=MIB)
     large = bytes(MIB // 4)
