@@ -35,6 +35,20 @@ def watches_of(kv):
     return found
 
 
+def polled(topics):
+    """Let a feed poll once, and return the names of the topics that it reads."""
+    names = set()
+
+    def read(_context, _operation, *arguments):
+        if not arguments:
+            return "main"
+        names.update(position.topic for position in arguments[1])
+        return {}
+
+    topics.poll(read)
+    return names
+
+
 def test_keep_alives_need_no_connection_of_the_pool(kv, kv_engine):
     with LocalKvRepository(kv_engine) as localkv:
         items: Any = localkv.topic("room", int).subscribe(after=0, wait=50, keep_alive=0.005)
@@ -125,18 +139,6 @@ def test_among_many_topics_a_poll_reads_only_the_new_the_announced_and_the_activ
     monkeypatch.setattr(feed, "ACTIVE_FOR", 3600)
     topics = feed.TopicFeed(kv._database.context, OPERATIONS["sqlite"], "main")
 
-    def polled():
-        names = set()
-
-        def read(_context, _operation, *arguments):
-            if not arguments:
-                return "main"
-            names.update(position.topic for position in arguments[1])
-            return {}
-
-        topics.poll(read)
-        return names
-
     with ExitStack() as subscribers:
 
         def subscribe(name, *, is_active=False):
@@ -145,13 +147,32 @@ def test_among_many_topics_a_poll_reads_only_the_new_the_announced_and_the_activ
         subscribe("first")
         subscribe("quiet")
         subscribe("busy", is_active=True)
-        assert polled() == {"first", "quiet", "busy"}
+        assert polled(topics) == {"first", "quiet", "busy"}
         subscribe("new")
-        assert polled() == {"first", "busy", "new"}
+        assert polled(topics) == {"first", "busy", "new"}
         assert not topics.note_hint(hint_of("of another process"))
         assert topics.note_hint(hint_of("quiet"))
-        assert polled() == {"first", "busy", "quiet"}
-        assert polled() == {"first", "busy"}
+        assert polled(topics) == {"first", "busy", "quiet"}
+        assert polled(topics) == {"first", "busy"}
+
+
+@only_sqlite
+def test_frequent_polls_for_a_busy_topic_do_not_put_off_the_poll_of_a_quiet_topic(kv, monkeypatch):
+    monkeypatch.setattr(feed, "ACTIVE_FOR", 0)
+    monkeypatch.setattr(feed, "PAUSE_PER_TOPIC", 5)
+    monkeypatch.setattr(feed, "time", SimpleNamespace(monotonic=lambda: second))
+    topics = feed.TopicFeed(kv._database.context, OPERATIONS["sqlite"], "main")
+    second = 0
+    quiet_polled_at = []
+    with (
+        topics.watching(Position("quiet", 0), None, is_active=False),
+        topics.watching(Position("busy", 0), None, is_active=False),
+    ):
+        for second in range(25):
+            topics.note_hint(hint_of("busy"))
+            if "quiet" in polled(topics):
+                quiet_polled_at.append(second)
+    assert quiet_polled_at == [0, 10, 20]
 
 
 @pytest.mark.parametrize("kv_url", [POSTGRESQL], indirect=True)
