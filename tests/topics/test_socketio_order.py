@@ -3,7 +3,8 @@
 import asyncio
 import json
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextvars import copy_context
 from queue import Queue
 
 import pytest
@@ -29,12 +30,14 @@ class Server:
         self.may_go_on = threading.Event()
         self.first_error = None
         self.publishes = 0
+        self.context_of_delivery = None
 
     def connect(self, server):
         server._send_eio_packet = self.send
         server.manager.basic_enter_room("client", "/", None, eio_sid="client")
 
     def send(self, _client, packet):
+        self.context_of_delivery = copy_context()
         self.delivered.put(packet)
         if "slow" in packet.data:
             assert self.may_go_on.wait(PATIENCE)
@@ -70,7 +73,7 @@ class SyncServer(Server):
             self.manager.emit("left", None)
 
     def submit(self, event):
-        return self.threads.submit(self.manager.emit, event, None)
+        return self.threads.submit(copy_context().run, self.manager.emit, event, None)
 
     def close(self):
         self.threads.shutdown()
@@ -142,6 +145,18 @@ def test_an_emit_keeps_its_place_while_it_serves_the_local_clients(server):
 def test_a_handler_can_emit_within_an_emit(server):
     server.submit("to a dead client").result(PATIENCE)
     assert server.published() == ["left", "to a dead client"]
+
+
+def test_a_task_that_was_started_within_an_emit_takes_a_new_place_after_that_emit(server):
+    [outer] = start(server, "outer")
+    outer.result(PATIENCE)
+    context_of_task = server.context_of_delivery
+    [slow] = start(server, "slow")
+    [of_task] = context_of_task.run(start, server, "of the task")
+    wait([of_task], timeout=0.2)  # gives it the chance to overtake
+    server.may_go_on.set()
+    assert error_types([slow, of_task]) == [None] * 2
+    assert server.published() == ["outer", "slow", "of the task"]
 
 
 def test_a_handler_that_hangs_within_an_emit_does_not_stop_the_other_emits(server, monkeypatch):
