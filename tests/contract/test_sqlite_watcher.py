@@ -19,7 +19,7 @@ from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import AsyncLocalQueueRepository, LocalQueueRepository, migrate
-from qstore.backends.database.watcher import EndableWait, Watcher
+from qstore.backends.database.watcher import EndableWait, Watcher, _watchers
 from qstore.backends.sqlite.watcher import DataVersionWatcher
 from tests.support.backends import MOUNTED
 from tests.support.cancelling import GUARD, Tracing
@@ -87,6 +87,17 @@ def next_look(looks: Looks) -> list[str]:
     number = len(looks) + 1
     wait_until(lambda: len(looks) > number)
     return looks[number]
+
+
+@pytest.fixture(autouse=True)
+def _no_other_watcher() -> Iterator[None]:
+    """These tests trace all watchers, and the watcher of an earlier test can linger."""
+    earlier = list(_watchers)
+    for watcher in earlier:
+        watcher.stop()
+    yield
+    for watcher in earlier:
+        watcher.resume()
 
 
 @pytest.fixture(autouse=True)

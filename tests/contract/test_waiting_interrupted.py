@@ -190,7 +190,7 @@ def test_closed_event_loop_does_not_stop_the_other_waiting_calls(tmp_path: Path,
         assert waiting.result().seq == sent
         assert not abandoned.done()
         abandoned._log_destroy_pending = False  # type: ignore[attr-defined]  # asyncio has no other way
-        opened._sync._database.engine.dispose()
+        asyncio.run(opened.close())  # otherwise its watcher goes on polling in later tests
 
 
 async def _opened(path: Path) -> AsyncTransportRepository:
