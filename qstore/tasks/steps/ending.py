@@ -211,4 +211,5 @@ class Ending:
         last = self._undos.ended_at
         if last is not None and last not in self._checkpoints.stored:
             found += f". The replay has ended at {short_repr(last)}, which is new to this call and may no longer run"
-        return StepMisuse(f"{found}. Let each run take the same way to this step, and retry the call")
+        advice = "Let each run take the same way to this step, and retry the call"
+        return StepMisuse(f"{found}. {advice}. If the code has changed, deploy the earlier steps again first")
