@@ -31,7 +31,7 @@ def add_dead_letter(engine, store):
 
 def restart_ids(engine, store):
     statement = {
-        "sqlite": "DELETE FROM sqlite_sequence WHERE name = '{}'",
+        "sqlite": "UPDATE sqlite_sequence SET seq = 0 WHERE name = '{}'",
         "postgresql": "TRUNCATE {} RESTART IDENTITY",
         "mysql": "TRUNCATE {}",
     }[engine.name]
