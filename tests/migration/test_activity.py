@@ -98,6 +98,12 @@ def test_a_table_of_another_program_with_one_of_its_names_stays(path: Path, name
     assert table_names(path) == {name}
 
 
+def test_one_upgrade_creates_a_queue_and_its_activity_store_in_a_new_file(tmp_path: Path) -> None:
+    with disposed(open_engine(tmp_path / "new.sqlite")) as engine:
+        migrate.upgrade(engine, stores=["localqueue", "activity"])
+        assert tables(engine) >= {"messages", *TABLES}
+
+
 def test_it_is_refused_where_no_queue_would_use_it(tmp_path: Path) -> None:
     LocalKvRepository.open(tmp_path).close()
     with disposed(open_engine(tmp_path / "localkv.sqlite")) as engine, pytest.raises(FormatError, match="no queue"):

@@ -59,6 +59,12 @@ def test_upgrade_recognizes_the_store_of_an_existing_file_by_its_content(tmp_pat
         assert migrate.check(engine) == ()
 
 
+def test_upgrade_recognizes_a_native_store_on_the_engine_of_an_application(tmp_path: Path) -> None:
+    with host_engine(make(tmp_path / "any.db", "localkv")) as engine:
+        migrate.upgrade(engine, naming=NATIVE)
+        assert migrate.current(engine, naming=NATIVE) == IN_FILE["localkv"]
+
+
 def test_upgrade_requires_the_store_if_name_and_content_do_not_show_it(tmp_path: Path) -> None:
     with qstore_engine(tmp_path / "new.db") as engine, unchanged(tmp_path):
         for function in (migrate.upgrade, migrate.stamp, migrate.check, migrate.downgrade):
