@@ -84,6 +84,11 @@ def test_with_names_the_default_of_stores_is_the_localkv() -> None:
     assert mount(MetaData()).stores == ("transport", "localkv", "localqueue")
 
 
+@pytest.mark.parametrize("store", ["transport", "localqueue"])
+def test_a_queue_without_a_name_has_the_name_of_its_store(store: str) -> None:
+    assert mount(MetaData()).queue(store).name == store
+
+
 def test_a_second_call_adds_queues() -> None:
     metadata = MetaData()
     stores = mount(metadata, queues=["mails"])
