@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 from pydantic import BeforeValidator, TypeAdapter
-from sqlalchemy import make_url
+from sqlalchemy import event, make_url
 from sqlalchemy.orm import Session
 
 from qstore import AsyncLocalKvRepository, InvalidInput, LocalKvRepository, StoreBusy
@@ -133,6 +133,25 @@ def test_a_computed_value_that_is_too_large_is_returned_with_a_warning(kv, caplo
     page = "x" * 2**18
     assert kv.cache("pages", str, ttl=60, max_size=2**20).get_or_compute("/", lambda: page) == page
     assert "each caller computes it" in caplog.text
+
+
+@only_sqlite
+def test_a_cache_without_a_bound_stores_a_value(kv):
+    prices = kv.cache("prices", int, ttl=60, max_size=None)
+    assert prices.put("pear", 50)
+    assert prices.get("pear") == 50
+
+
+@only_sqlite
+def test_few_writes_of_small_values_pay_for_the_bound(kv_engine):
+    writes = 50
+    checkouts = []
+    with LocalKvRepository(kv_engine) as localkv:
+        prices = localkv.cache("prices", int, ttl=60)
+        event.listen(kv_engine.pool, "checkout", lambda *_: checkouts.append(None))
+        for price in range(writes):
+            prices.put("pear", price)
+    assert writes <= len(checkouts) < 1.5 * writes
 
 
 @only_sqlite
