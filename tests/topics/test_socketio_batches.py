@@ -190,6 +190,18 @@ def test_a_write_without_an_answer_is_not_repeated(emitter, monkeypatch, tmp_pat
     assert published(tmp_path) == ["earlier", "a", "b"]
 
 
+def test_an_emit_behind_a_write_without_an_answer_writes_by_itself(emitter, monkeypatch, tmp_path):
+    unanswered = emitter.start("unanswered")
+    emitter.next_write()
+    waiting = emitter.start("waiting")
+    monkeypatch.setattr(emit_order, "monotonic", lambda: emit_order.LONGEST_PUBLISH)
+    emitter.allow_write()
+    waiting.result(PATIENCE)
+    emitter.answer()
+    unanswered.result(PATIENCE)
+    assert published(tmp_path) == ["waiting", "unanswered"]
+
+
 @pytest.mark.parametrize("emitter", [AsyncEmitter], indirect=True)
 @pytest.mark.parametrize("cancelled", [1, 2])
 def test_a_batch_keeps_its_place_if_its_emits_are_cancelled(emitter, tmp_path, cancelled):
