@@ -20,6 +20,7 @@ WRITES: dict[str, Callable[[Any, int], object]] = {
     "compare_and_set": lambda kv, _: kv.compare_and_set("live 0", b"", b""),
     "put_many": lambda kv, _: kv.put_many({"same": b""}),
     "increment": lambda kv, _: kv.increment("counter"),
+    "increment again": lambda kv, _: kv.increment("counter"),
 }
 
 
@@ -44,7 +45,7 @@ def test_each_kind_of_write_deletes_a_portion_and_keeps_live_keys(
         write(kv, number)
         [(count,)] = backend.sql("localkv", "SELECT count(*) FROM {kv} WHERE key LIKE 'expired%%'")
         counts.append(count)
-    assert all(0 < before - after <= sweep.PACE for before, after in pairwise(counts[1:7]))
+    assert all(0 < before - after <= sweep.PACE for before, after in pairwise(counts[1 : len(WRITES) + 2]))
     assert counts[-1] == 0
     assert kv.get_many(["live 0", "later"]).keys() == {"live 0", "later"}
 
