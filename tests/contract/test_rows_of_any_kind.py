@@ -86,6 +86,16 @@ def test_a_message_whose_group_is_not_utf8_is_claimed_and_settled(any_bytes_back
         assert any_bytes_backend.sql("transport", f"SELECT count(*) FROM {{{table}}}") == [(0,)]
 
 
+def test_a_message_whose_group_is_not_utf8_becomes_a_dead_letter(any_bytes_backend: Backend) -> None:
+    transport: Any = any_bytes_backend.transport()
+    transport.publish_many([("a", event("first")), ("a", event("second"))])
+    for table in ("groups", "messages"):
+        any_bytes_backend.sql("transport", f"UPDATE {{{table}}} SET group_id = CAST(x'61ff' AS TEXT)")
+    transport.dead_letter(transport.claim("w", 30), "unknown group")
+    assert any_bytes_backend.sql("transport", "SELECT reason FROM {dead_letters}") == [("unknown group",)]
+    assert transport.claim("w", 30).event.kind == "second"
+
+
 def test_the_error_of_a_stale_lease_names_a_worker_that_is_not_utf8(any_bytes_backend: Backend) -> None:
     transport: Any = any_bytes_backend.transport()
     transport.publish("a", event("first"))
