@@ -40,6 +40,8 @@ def test_a_claim_and_a_receive_look_beyond_many_locked_messages(engine):
         assert len(queue.within(session).receive(200)) == 200
         assert [lease.group_id for lease in transport.claim_many("worker", 1)] == ["group 200"]
         assert [message.id for message in queue.receive()] == ids[-1:]
+        assert transport.claim_many("worker", 1) == []
+        assert queue.receive() == []
 
 
 def test_a_strict_give_back_of_an_acked_message_raises(engine):
