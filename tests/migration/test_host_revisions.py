@@ -246,6 +246,18 @@ def test_other_extensions_can_call_the_filters_with_keywords(tmp_path: Path, emp
         assert context.run_object_filters(object_=None, name="report", type_="view", reflected=False, compare_to=None)
 
 
+@pytest.mark.slow
+@pytest.mark.postgresql
+def test_an_incomplete_store_in_another_schema_gets_a_revision(tmp_path: Path, engine: Engine) -> None:
+    run_script(engine, "CREATE SCHEMA jobs")
+    application = MetaData()
+    mount(application, stores=["transport"], schema="jobs")
+    application.create_all(engine)
+    run_script(engine, "DROP INDEX jobs.qstore_transport_idx_messages_next")
+    script = Revisions(tmp_path / "revisions", application).autogenerate(engine)
+    assert "op.upgrade_qstore('transport.v1', prefix='qstore_', schema='jobs')" in script
+
+
 def test_lost_triggers_and_indexes_get_a_revision_whose_downgrade_does_nothing(
     tmp_path: Path, empty_engine: Engine
 ) -> None:
