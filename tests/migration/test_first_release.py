@@ -138,6 +138,13 @@ def test_the_command_line_goes_down_and_up_and_keeps_dead_letters(empty_engine: 
     first_release.assert_upgraded(empty_engine, MOUNTED)
 
 
+def test_a_downgrade_from_the_first_release_to_v1_leaves_complete_stores(empty_engine: Engine) -> None:
+    first_release.create(empty_engine, MOUNTED)
+    for store in QUEUES:
+        migrate.downgrade(empty_engine, naming=MOUNTED, to=f"{store}.v1")
+    first_release.assert_upgraded(empty_engine, MOUNTED)
+
+
 def test_a_wrong_destination_is_refused(empty_engine: Engine) -> None:
     mounted().create_all(empty_engine)
     with pytest.raises(InvalidInput, match=r"transport\.v1\.2"):
