@@ -177,6 +177,13 @@ def test_a_send_that_is_dropped_for_a_reason_is_no_lost_send(app, lost):
     assert lost() == []
 
 
+def test_a_send_that_the_owner_of_the_connection_commits_is_no_lost_send(app, lost):
+    with app.engine.begin() as connection, Session(connection) as session:
+        app.recorder().send(session)
+    assert len(app.waiting()) == 1
+    assert lost() == []
+
+
 def test_a_send_with_autocommit_is_no_lost_send(app, lost):
     with Session(app.engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
         app.recorder().send(session)
