@@ -160,9 +160,9 @@ def test_among_many_topics_a_poll_reads_only_the_new_the_announced_and_the_activ
 def test_frequent_polls_for_a_busy_topic_do_not_put_off_the_poll_of_a_quiet_topic(kv, monkeypatch):
     monkeypatch.setattr(feed, "ACTIVE_FOR", 0)
     monkeypatch.setattr(feed, "PAUSE_PER_TOPIC", 5)
+    second = 0
     monkeypatch.setattr(feed, "time", SimpleNamespace(monotonic=lambda: second))
     topics = feed.TopicFeed(kv._database.context, OPERATIONS["sqlite"], "main")
-    second = 0
     quiet_polled_at = []
     with (
         topics.watching(Position("quiet", 0), None, is_active=False),
