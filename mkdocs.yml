@@ -69,6 +69,7 @@ nav:
           - model-changes.md
           - testing.md
           - coming-from.md
+          - coming-from-arq.md
       - Operations:
           - workers.md
           - deploying.md

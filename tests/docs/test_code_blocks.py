@@ -26,6 +26,7 @@ from sqlalchemy import Engine
 from qstore.__main__ import main
 from qstore.repository import Repository
 from tests.docs.preparations import PREPARATIONS, mysql_server, server
+from tests.support.conditions import PATIENCE
 from tests.support.dashboard_requests import check_mounts, one_visit
 from tests.support.manual import ROOT, RUNNABLE, Block, blocks_to_run
 from tests.support.programs import run
@@ -79,6 +80,7 @@ LIBRARIES = {
     "README": ["pandas"],
     "application": ["fastapi", "flask_sqlalchemy"],
     "coming-from": ["celery"],
+    "coming-from-arq": ["fastapi", "httpx", "litestar"],
     "dashboard": ["fastapi", "flask", "litestar"],
     "data-layer": ["pandas"],
     "file-formats": ["turso"],
@@ -146,6 +148,8 @@ def test_code_blocks_run_in_the_order_of_their_page(
         check_mounts(vars(reader))
     elif page.stem == "application":
         _check_requests()
+    elif page.stem == "coming-from-arq":
+        _check_worker_in_litestar(reader)
     elif page.stem == "README":
         assert _run_command("alembic check") == 0
         with reader.SessionLocal() as session:
@@ -163,6 +167,21 @@ def _check_requests() -> None:
     assert flask.create_worker().drain() == 1
     with flask.app.app_context():
         flask.db.engine.dispose()
+
+
+def _check_worker_in_litestar(reader: ModuleType) -> None:
+    """The worker in docs/coming-from-arq.md gives a task its context, and logs only the call that succeeds."""
+    from litestar.testing import TestClient
+
+    confirm = reader.jobs.confirm
+    with reader.SessionLocal.begin() as session:
+        session.add(reader.Order(id=17))
+        confirm.send(session, order_id=404, user_id=1)
+        sent = confirm.send(session, order_id=17, user_id=1)
+    app = importlib.import_module("litestar_app").app
+    with mock.patch.object(reader.logger, "info") as log, TestClient(app):
+        assert confirm.result(reader.engine, sent, timeout=PATIENCE) == "confirmed"
+    log.assert_called_once_with("%s succeeded (%s)", "confirm", sent.ref)
 
 
 def _commands(block: Block) -> list[str]:
