@@ -31,6 +31,7 @@ SECTIONS = {
     "start": "the start of an application and of a worker",
     "workflows": "workflows against other engines",
     "real_work": "a request and a handler on the application's engine",
+    "mounted": "the stores as the README sets them up, on each database",
     "parking": "steps, limits and calls with after=",
     "claim": "claims in a large store",
     "cycle": "publish, claim and ack",

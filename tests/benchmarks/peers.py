@@ -23,7 +23,7 @@ from tests.benchmarks.measuring import Contender, Scale, interleaved
 from tests.benchmarks.peer_clients import Opened
 from tests.benchmarks.raw import EVENT
 
-__all__ = ["KEY_VALUE", "QUEUES", "Peer", "lines", "named"]
+__all__ = ["KEY_VALUE", "QUEUES", "Peer", "distinct_puts", "lines", "named", "queue_cycles", "repeated"]
 
 
 class Peer(NamedTuple):
@@ -107,7 +107,7 @@ def _queues(directory: Path, durability: Durability, scale: Scale) -> Iterator[L
         queue = stack.enter_context(
             LocalQueueRepository.open(f"sqlite:///{directory}/{durability}-queue.sqlite", durability=durability)
         )
-        entered["localqueue"] = Contender(lambda times: _queue_cycles(queue, times))
+        entered["localqueue"] = Contender(lambda times: queue_cycles(queue, times))
         figures = interleaved(entered, scale, times=scale.of(50, 10) if durability == "normal" else 3)
     for peer in QUEUES:
         name = named(peer.package)
@@ -129,7 +129,7 @@ def _key_values(directory: Path, durability: Durability, scale: Scale) -> Iterat
             LocalKvRepository.open(f"sqlite:///{directory}/{durability}-kv.sqlite", durability=durability)
         )
         puts = _entered(KEY_VALUE, directory / f"kv-{durability}", durability, stack)
-        puts["ours"] = Contender(_puts(kv.put))
+        puts["ours"] = Contender(distinct_puts(kv.put))
         figures = interleaved(puts, scale, times=scale.of(200, 20) if durability == "normal" else 3)
     for peer in KEY_VALUE:
         name = named(peer.package)
@@ -154,11 +154,11 @@ def _entered(
         own.mkdir(parents=True)
         call, clean, close = peer.opened(import_module(peer.module), own, durability)
         stack.callback(close)
-        entered[name] = Contender(_repeated(call), before=lambda _, clean=clean: clean())  # type: ignore[misc]  # its default
+        entered[name] = Contender(repeated(call), before=lambda _, clean=clean: clean())  # type: ignore[misc]  # its default
     return entered
 
 
-def _repeated(call: Callable[[], object]) -> Callable[[int], None]:
+def repeated(call: Callable[[], object]) -> Callable[[int], None]:
     def run(times: int) -> None:
         for _ in range(times):
             call()
@@ -166,14 +166,14 @@ def _repeated(call: Callable[[], object]) -> Callable[[int], None]:
     return run
 
 
-def _queue_cycles(queue: LocalQueueRepository, times: int) -> None:
+def queue_cycles(queue: LocalQueueRepository, times: int) -> None:
     for _ in range(times):
         queue.send(EVENT)
         [message] = queue.receive()
         queue.ack(message.receipt_handle)
 
 
-def _puts(put: Callable[[str, bytes], object]) -> Callable[[int], None]:
+def distinct_puts(put: Callable[[str, bytes], object]) -> Callable[[int], None]:
     numbers = count()
 
     def run(times: int) -> None:

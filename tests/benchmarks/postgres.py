@@ -31,7 +31,7 @@ from tests.benchmarks.server_peers import Client, PgQueuer, Procrastinate, Raw, 
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 
-__all__ = ["cpu_time", "lines", "server_processes", "syncing"]
+__all__ = ["cpu_time", "database", "lines", "server_processes", "syncing"]
 
 PEERS: dict[str, tuple[Callable[[URL], Client], Limit]] = {
     "pgqueuer": (PgQueuer, at_least(1.8)),
@@ -54,7 +54,7 @@ def lines(directory: Path, scale: Scale) -> Iterator[Line]:
     try:
         _allow_connections()
         with syncing():
-            yield from busy_group(_database(synced=True), Ours, scale)
+            yield from busy_group(database(synced=True), Ours, scale)
         for workers in (1, 8) if scale.quick else (1, 8, 64):
             yield from _compared(workers, scale)
         yield from _batches(scale)
@@ -184,7 +184,7 @@ def _measured(
 
     `messages`: how many each client handles in a round. The first calls of a round take longer than the others.
     """
-    url = _database(synced=False)
+    url = database(synced=False)
     used: dict[str, list[float]] = {name: [] for name in made}
     with ExitStack() as stack:
         threads = stack.enter_context(ThreadPoolExecutor(workers))
@@ -199,7 +199,7 @@ def _measured(
     return figures, {name: median(each[1:]) for name, each in used.items()}
 
 
-def _database(*, synced: bool) -> URL:
+def database(*, synced: bool) -> URL:
     url = postgres.database()
     with postgres.connect(url) as connection:
         connection.execute(f"ALTER DATABASE {url.database} SET synchronous_commit = {'on' if synced else 'off'}")
@@ -276,7 +276,7 @@ def _flat(scale: Scale) -> Line:
 @contextmanager
 def _filled(messages: int, groups: int, parked: int) -> Iterator[Engine]:
     """Create a database with many messages. The group rows are computed from them afterwards."""
-    url = _database(synced=False)
+    url = database(synced=False)
     names = MOUNTED.of("transport")
     statements = (
         f"""INSERT INTO {{messages}} (group_id, event, locked_by, lock_expiry)
