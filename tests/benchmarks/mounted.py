@@ -9,7 +9,7 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 
-from sqlalchemy import MetaData, create_engine
+from sqlalchemy import URL, MetaData, create_engine
 
 import qstore
 from tests.benchmarks import peer_clients
@@ -45,7 +45,7 @@ def lines(directory: Path, scale: Scale) -> Iterator[Line]:
 
 
 def _engines(stack, directory):
-    urls = {
+    urls: dict[str, str | URL] = {
         "SQLite": f"sqlite:///{directory}/default.sqlite",
         WAL: f"sqlite:///{directory}/wal.sqlite",
         "PostgreSQL": database(synced=True),
