@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from qstore import Event, InvalidInput
+from qstore.backends.database import watcher
 from tests.contract.waiting import Queue, each_queue, waits
 from tests.support.backends import Backend, ManualClock
 from tests.support.hosts import Host
@@ -136,8 +137,9 @@ def test_waiting_call_also_gets_messages_of_other_repositories(
 
 @pytest.mark.timing
 def test_waiting_claim_gets_only_groups_with_enough_priority(
-    shared_backend: Backend, threads: ThreadPoolExecutor
+    shared_backend: Backend, threads: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(watcher, "ERROR_PAUSE", 60)  # a watcher that fails would also wake the call, after this pause
     transport = shared_backend.transport()
     waiting = waits(lambda: transport.claim("worker", min_priority=2, wait=60), threads)
     transport.publish("low", Event(kind="placed"), 1)
