@@ -1,5 +1,6 @@
 """A call with stored steps meets changed code: `strict_replay`, and results that no longer fit."""
 
+import asyncio
 from contextlib import suppress
 
 import pytest
@@ -112,6 +113,57 @@ def test_a_cleanup_that_sleeps_does_not_stop_the_next_run(app):
     pass_sleeps(app)
 
     assert app.notes() == ["alert", "charge"]
+
+
+@pytest.mark.parametrize("each_app", ["async sqlite"], indirect=True)
+def test_a_shielded_cleanup_does_not_stop_the_retry(each_app):
+    connect = failing([], "connect", OSError())
+
+    @workflow(each_app, strict_replay=True)
+    async def order(flow):
+        try:
+            connect()
+            await flow.run("charge", flow.note, "charge")
+        finally:
+            await asyncio.shield(flow.run("cleanup", flow.note, "cleanup"))
+
+    begin_order(each_app)
+    assert each_app.notes() == ["cleanup", "charge"]
+
+
+def test_a_renamed_step_is_stopped_although_an_earlier_run_had_a_cleanup_before_it(app):
+    connect = failing([], "connect", OSError())
+
+    async def order(flow):
+        try:
+            connect()
+        except OSError:
+            await flow.run("alert", int)
+        await flow.run("pay" if app.calls else "charge", app.calls.append, "charge")
+        await flow.sleep("nap", 60)
+
+    send_strict(app, order)
+    pass_sleeps(app)
+    assert app.calls == ["charge"]
+
+
+def test_a_renamed_fallback_is_stopped_although_the_task_wraps_the_error_of_the_step(app):
+    async def by_card(flow):
+        try:
+            await flow.run("card", failing([], "card", OSError()))
+        except OSError as error:
+            raise LookupError from error
+
+    async def order(flow):
+        try:
+            await by_card(flow)
+        except LookupError:
+            await flow.run("bill" if app.calls else "invoice", app.calls.append, "invoice")
+        await flow.sleep("nap", 60)
+
+    send_strict(app, order)
+    pass_sleeps(app)
+    assert app.calls == ["invoice"]
 
 
 def test_a_renamed_step_runs_once_the_option_is_off(app):

@@ -6,6 +6,7 @@ steps. An *undo* is a function that reverses a finished step of a cancelled or d
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -88,6 +89,7 @@ class RunningCall:
     history: float | None = STORED_FOR
     """Seconds for which the activity store keeps the call after its success."""
     step_log: StepLog | None = None
+    _runner: asyncio.Task[Any] | None = None
     _result: bytes | None = None
     _message: CurrentMessage | None = None
     _tokens: tuple[Token[Any], Token[Any]] = field(init=False)
@@ -164,6 +166,8 @@ class RunningCall:
 
     async def _run_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
         """Await an async task, and finish its steps. The code of steps is sync, so it runs in a greenlet."""
+        if self.task.strict_replay:
+            self._runner = asyncio.current_task()
         if self.has_undos:
             await greenlet_spawn(self._resume_undos)
         try:
@@ -213,6 +217,7 @@ class RunningCall:
                 self.task.other_groups(self.stored.group),
                 self.task.tasks.payload_limit,
                 is_strict=self.task.strict_replay,
+                runner=self._runner,
             )
             self.has_steps = True
         return self.step_log

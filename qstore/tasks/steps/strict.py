@@ -5,11 +5,13 @@ step's result or error. The order of the checkpoints cannot replace it: they inc
 earlier runs, and `from_step` can leave a gap among them.
 
 A step that was stored without the option has no place. It counts only if its run went on to a sleep or wait, which a
-cleanup rarely does.
+cleanup rarely does. The same holds for a step in an asyncio task of its own, as under `asyncio.shield`: Python does not
+show there whether the task's function is handling an error.
 """
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Set as AbstractSet
 from functools import cached_property
@@ -34,9 +36,13 @@ _OUTCOMES = ("step", "error")
 
 
 class StrictReplay:
-    """Follows one run through its steps. `seen`: the names that the run has reached, which the caller keeps current."""
+    """Follows one run through its steps. `seen`: the names that the run has reached, which the caller keeps current.
 
-    def __init__(self, checkpoints: Checkpoints, seen: AbstractSet[str]) -> None:
+    `runner`: the asyncio task that awaits the function of an async task.
+    """
+
+    def __init__(self, checkpoints: Checkpoints, seen: AbstractSet[str], runner: object) -> None:
+        self._runner = runner
         self._checkpoints = checkpoints
         self._seen = seen
         self._previous_name = BEGUN.name
@@ -44,8 +50,13 @@ class StrictReplay:
         """Of the steps that this run has passed, the step that has started last."""
         self._is_on_detour = False
         """Whether the task has handled an error of its own since that step."""
-        self.place = ""
+        self._place = ""
+
+    @property
+    def place(self) -> str | None:
         """The place to store with the current step."""
+        is_in_other_task = self._runner is not None and asyncio.current_task() is not self._runner
+        return None if is_in_other_task and not self._is_on_detour else self._place
 
     def reach(self, name: str, *, handles_own_error: bool) -> None:
         """Note that the run has reached a step, sleep or wait. Raises StepMisuse if it is new and displaces a step.
@@ -57,17 +68,19 @@ class StrictReplay:
         previous = stored.get(self._previous_name, BEGUN)
         self._previous_name = name
         if previous.kind in _OUTCOMES and previous.started_at >= self._newest.started_at:
-            self._newest = previous
+            was_cleanup = previous.kind == "step" and _place_of(previous) == _DETOUR
+            if not was_cleanup:
+                self._newest = previous
             self._is_on_detour = False
         if handles_own_error:
             self._is_on_detour = True
         if self._is_on_detour:
-            self.place = _DETOUR
+            self._place = _DETOUR
             return
-        self.place = sha256(self._newest.name.encode()).hexdigest()[:12]
+        self._place = sha256(self._newest.name.encode()).hexdigest()[:12]
         if name in stored:
             return
-        for step in (*self._steps_by_place.get(self.place, ()), *self._skipped_steps_without_place):
+        for step in (*self._steps_by_place.get(self._place, ()), *self._skipped_steps_without_place):
             # If a retry has called a failed step again, its new outcome can lead to other steps.
             is_outdated = step.started_at <= self._newest.started_at
             if not is_outdated and step.name not in self._seen:
@@ -78,9 +91,9 @@ class StrictReplay:
         """The steps that were stored before the first new step of this run."""
         steps: dict[str, list[Checkpoint]] = {}
         for step in self._checkpoints.stored.values():
-            match = _PLACE.match(step.result or "")
-            if match and step.kind in _OUTCOMES:
-                steps.setdefault(match[1], []).append(step)
+            place = _place_of(step)
+            if place is not None and step.kind in _OUTCOMES:
+                steps.setdefault(place, []).append(step)
         return steps
 
     @cached_property
@@ -90,7 +103,7 @@ class StrictReplay:
         skipped = [step for step in stored if step.name not in self._seen and not step.is_marker]
         last_wait = max((step.started_at for step in skipped if step.kind not in _OUTCOMES + _FAILURES), default=0)
         earlier = [step for step in skipped if step.kind in _OUTCOMES and step.started_at < last_wait]
-        return sorted((step for step in earlier if not _PLACE.match(step.result or "")), key=attrgetter("started_at"))
+        return sorted((step for step in earlier if _place_of(step) is None), key=attrgetter("started_at"))
 
 
 def with_place(step: Checkpoint, place: str | None) -> Checkpoint:
@@ -98,6 +111,11 @@ def with_place(step: Checkpoint, place: str | None) -> Checkpoint:
     if place is None:
         return step
     return step._replace(result=f'{{"place": "{place}", ' + (step.result or "").removeprefix("{"))
+
+
+def _place_of(step: Checkpoint) -> str | None:
+    match = _PLACE.match(step.result or "")
+    return None if match is None else match[1]
 
 
 def _other_path(new: str, stored: str) -> StepMisuse:
