@@ -4,11 +4,13 @@ import asyncio
 from contextlib import asynccontextmanager, contextmanager
 
 import pytest
-from sqlalchemy import event, select
-from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy import NullPool, event, select
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 import qstore
 from qstore.compat.sqlalchemy import await_only
+from tests.support.application import only_sqlite
+from tests.support.databases import async_url
 from tests.tasks.kinds import mysql_in_ci
 
 
@@ -154,3 +156,31 @@ def test_gathered_operations_can_be_the_first_ones_of_their_bind(app, kind, opti
 
     asyncio.run(request())
     assert app.drain() == 2
+
+
+@only_sqlite
+def test_a_session_can_gather_in_one_event_loop_after_another(app):
+    record = app.recorder()
+    session = AsyncSession(create_async_engine(async_url(app.engine.url), poolclass=NullPool))
+
+    async def request():
+        await asyncio.gather(record.send(session), record.send(session))
+        await session.commit()
+
+    asyncio.run(request())
+    asyncio.run(request())
+    assert app.drain() == 4
+
+
+@only_sqlite
+def test_the_waiting_reads_of_a_repository_go_on_after_a_commit(app):
+    async def request():
+        async with transaction(app, "connection") as connection:
+            kv = app.tasks.stores.localkv(connection)
+            await kv.put("cart", b"apple")
+            reads = asyncio.gather(*(kv.get("cart") for _ in range(3)))
+            await asyncio.sleep(0)
+            await connection.commit()
+            return await reads
+
+    assert asyncio.run(request()) == [b"apple"] * 3

@@ -6,19 +6,20 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session
-
-from qstore.errors import QstoreError
 
 R = TypeVar("R")
 
 
 class _BindLock(asyncio.Lock):
-    turn: object = None
-    """Identifies the operation that holds the lock."""
+    def __init__(self) -> None:
+        super().__init__()
+        self.loop = ref(asyncio.get_running_loop())
+        self.turn: object = None
+        """Identifies the operation that holds the lock."""
 
 
 _locks: WeakKeyDictionary[Connection | Session, _BindLock] = WeakKeyDictionary()
@@ -31,21 +32,15 @@ async def in_turn(bind: Connection | Session, operation: Callable[..., Awaitable
 
     A listener or a middleware can start an operation inside another one. The inner operation shares the turn of the
     outer operation, which waits for it.
-
-    If one member of `asyncio.gather` fails, the caller rolls back while the others still wait. They are then refused,
-    because they would begin a new transaction.
     """
-    lock = _locks.setdefault(bind, _BindLock())
+    lock = _locks.get(bind)
+    if lock is None or lock.loop() is not asyncio.get_running_loop():  # a session can outlive an `asyncio.run`
+        lock = _BindLock()
+        _locks[bind] = lock
     enclosing = _enclosing_turns.get()
     if lock.turn in enclosing:
         return await operation(*args)
-    transaction = bind.get_transaction()
     async with lock:
-        if transaction is not None and transaction is not bind.get_transaction():
-            raise QstoreError(
-                "the transaction has ended while this operation waited for its turn, so it did not run. Await all"
-                " operations before the commit or rollback, for example with gather(…, return_exceptions=True)"
-            )
         lock.turn = object()
         _enclosing_turns.set((*enclosing, lock.turn))
         try:
