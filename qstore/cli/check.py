@@ -15,7 +15,7 @@ from sqlalchemy import Engine
 
 from qstore.backends.database.errors import display_name
 from qstore.backends.schema_maps import choose_schemas
-from qstore.cli.output import Json, echo, print_json
+from qstore.cli.output import Json, echo, per_queue, print_json
 from qstore.cli.work import find_worker
 from qstore.common.wording import counted
 from qstore.compat.sqlalchemy import greenlet_spawn
@@ -65,8 +65,8 @@ def check(
     Exit code 1 if a task cannot be sent, or a call or schedule cannot be read. Dead calls are only a hint.
 
     --json prints one object for each Tasks of the worker. Its keys are database, schema, queues, calls,
-    calls_with_steps, schedules, unsendable (the problems of `tasks.check()`), findings and ok. A finding has the keys
-    task, queue, kind, problem, count, examples and remedy.
+    calls_with_steps, foreign_calls (of unknown tasks, by undeclared queue), schedules, unsendable (the problems of
+    `tasks.check()`), findings and ok. A finding has the keys task, queue, kind, problem, count, examples and remedy.
     """
     with closing(asyncio.Runner()) as runner:
         worker = find_worker(target, runner)
@@ -103,6 +103,7 @@ class _Result:
             "queues": self.queues,
             "calls": self.report.calls,
             "calls_with_steps": self.report.calls_with_steps,
+            "foreign_calls": self.report.foreign_calls,
             "schedules": self.report.schedules,
             "unsendable": self.unsendable,
             "findings": [asdict(finding.entry) | {"remedy": _remedy(finding)} for finding in self.report.findings],
@@ -118,6 +119,9 @@ class _Result:
         yield f"read: {counted(report.calls, 'call')} and {counted(report.schedules, 'schedule')}"
         if self.other_queues:
             yield f"not checked: the queues of other workers ({', '.join(self.other_queues)})"
+        if report.foreign_calls:
+            counts = per_queue(report.foreign_calls)
+            yield f"not checked: calls of unknown tasks in queues that the code does not declare{counts}"
         if report.calls_with_steps:
             yield f"not checked: the stored steps of {counted(report.calls_with_steps, 'call')}"
         for problem in self.unsendable:
@@ -130,7 +134,7 @@ class _Result:
             yield f"  examples: {', '.join(entry.examples)}"
             yield f"  remedy: {_remedy(finding)}"
         if self.is_ok:
-            yield "ok: this code can read all unfinished calls and schedules"
+            yield "ok: this code can read the unfinished calls and the schedules of these queues"
 
 
 def _check_worker(target: str, worker: Worker | AsyncWorker) -> list[_Result]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -91,6 +92,8 @@ class Report:
     calls: int = 0
     calls_with_steps: int = 0
     schedules: int = 0
+    foreign_calls: Counter[str] = field(default_factory=Counter)
+    """By undeclared queue, the calls of unknown tasks. They can belong to another application."""
     _findings: dict[object, Finding] = field(default_factory=dict)
 
     @property
@@ -216,7 +219,8 @@ class Check:
         return problem
 
     def _problem_of_queue(self, queue: MountedPlace, call: StoredCall) -> _Problem | None:
-        """In an undeclared queue, the call of an unknown task can belong to another application."""
+        if call.task not in TASK_NAMES.get(self._tasks.stores, ()):
+            self._report.foreign_calls[queue.name] += 1
         if self._tasks.lookup(call.task) is None:
             return None
         option = "ordered_queues" if queue.store == TRANSPORT.name else "queues"

@@ -162,3 +162,11 @@ def test_the_worker_of_a_tenant_is_checked_in_its_schema(remind, release, empty_
     done = command.qstore("check", "shop:worker", cwd=tmp_path)
     assert "schema: north" in done.stdout
     assert "read: 0 calls" in done.stdout
+
+
+@only_sqlite
+def test_calls_whose_task_and_queue_are_both_gone_are_named_as_not_checked(remind, release, tmp_path):
+    release("rest = qstore.Tasks(MetaData(), queues=['mails']).worker(sessions)")
+    done = command.qstore("check", "shop:rest", cwd=tmp_path)
+    assert done.returncode == 0
+    assert "not checked: calls of unknown tasks in queues that the code does not declare (1 in default)" in done.stdout
