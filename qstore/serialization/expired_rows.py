@@ -9,17 +9,24 @@ from __future__ import annotations
 import sys
 from collections import deque
 from dataclasses import fields, is_dataclass
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from functools import lru_cache
-from itertools import chain, repeat
+from itertools import chain, filterfalse, repeat
 from operator import methodcaller
-from typing import Any
+from types import NoneType, UnionType
+from typing import Any, Union, get_args, get_origin
+from uuid import UUID
 
 from pydantic import BaseModel
 from sqlalchemy import inspect
 
 from qstore.errors import InvalidInput
 
-_SCALARS = frozenset([str, int, float, bool, type(None)])
+_SCALARS = (str, int, float, bytes, date, time, timedelta, Decimal, UUID, Enum, NoneType)
+
+_COLLECTIONS = (list, tuple, set, frozenset, deque)
 
 
 def refuse_expired_rows(field: str, value: Any) -> None:
@@ -28,13 +35,13 @@ def refuse_expired_rows(field: str, value: Any) -> None:
     Each send runs this. So it searches level by level, takes all parts of one class at once, and calls no Python
     function for an ordinary value.
     """
-    if "sqlmodel" not in sys.modules:
+    if "sqlmodel" not in sys.modules or _is_leaf(value.__class__):
         return
     level = [value]
     seen: set[int] = set()
     while level:
         below: list[Any] = []
-        for kind in set(map(type, level)) - _SCALARS:
+        for kind in filterfalse(_is_leaf, set(map(type, level))):
             parts: list[Any] = []
             for part in level:
                 if type(part) is kind and id(part) not in seen:
@@ -44,9 +51,9 @@ def refuse_expired_rows(field: str, value: Any) -> None:
                 _refuse_expired(field, parts)
             if issubclass(kind, dict):
                 below += chain.from_iterable(map(dict.values, parts))
-            elif issubclass(kind, (list, tuple, set, frozenset, deque)):
+            elif issubclass(kind, _COLLECTIONS):
                 below += chain.from_iterable(parts)
-            for name in _model_fields(kind):  # `getattr` would load a row, or warn of a deprecated field
+            for name in _nested_fields(kind):  # `getattr` would load a row, or warn of a deprecated field
                 below += map(methodcaller("get", name), map(vars, parts))
             for name in _other_attributes(kind):
                 below += map(getattr, parts, repeat(name), repeat(None))
@@ -63,6 +70,29 @@ def _refuse_expired(field: str, rows: list[Any]) -> None:
             found = f"found an expired {kind.__name__}, as after a commit"
             advice = "Call session.refresh(row) first, or create the session with expire_on_commit=False"
             raise InvalidInput(field, f"expected a row whose attributes are loaded, {found}. {advice}")
+
+
+@lru_cache(maxsize=1000)
+def _is_leaf(kind: type) -> bool:
+    """Whether a value of this class neither is a row nor can contain one."""
+    if issubclass(kind, (dict, *_COLLECTIONS)) or _is_table_model(kind):
+        return False
+    return not _nested_fields(kind) and not _other_attributes(kind)
+
+
+@lru_cache(maxsize=1000)
+def _nested_fields(kind: type) -> list[str]:
+    """Return the names of those fields of a model whose types allow a row."""
+    if not issubclass(kind, BaseModel):
+        return []
+    return [name for name in _model_fields(kind) if not _has_only_scalars(kind.model_fields[name].annotation)]
+
+
+def _has_only_scalars(annotation: object) -> bool:
+    arguments = get_args(annotation)
+    if arguments and get_origin(annotation) in (Union, UnionType, dict, *_COLLECTIONS):
+        return all(map(_has_only_scalars, arguments))
+    return isinstance(annotation, type) and issubclass(annotation, _SCALARS)
 
 
 @lru_cache(maxsize=1000)
