@@ -7,7 +7,7 @@ So earlier overloads recognize the common functions, and then `Undecided` takes 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 from uuid import UUID
 
 from sqlalchemy.orm import Session
@@ -31,7 +31,13 @@ class _Unrelated:
     """No parameter has this type, so `U` matches only in a checker that ignores its bound."""
 
 
-class _Takes(Protocol[First_contra, P, All, R_co]):
+if TYPE_CHECKING:  # mypy uses the first definition of a name, and the other checkers use the last
+
+    class _Takes(Generic[First_contra, P, All, R_co]):
+        """Matches no function. With the protocol, mypy would take a parameter of the type `object` for a session."""
+
+
+class _Takes(Protocol[First_contra, P, All, R_co]):  # type: ignore[no-redef]  # see above
     """A function whose first parameter accepts a certain type. `P` has the other parameters, and `All` has all."""
 
     @overload
