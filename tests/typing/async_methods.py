@@ -17,9 +17,13 @@ async def get_unbound(self: AsyncLocalKvRepository, key: str) -> bytes | None:
 
 
 def replace(kv: AsyncLocalKvRepository) -> None:
-    kv.get = AsyncMock()
-    AsyncLocalKvRepository.get = get_unbound
+    kv.get = AsyncMock()  # type: ignore[method-assign]  # except in pyright and ty and pyrefly
+    AsyncLocalKvRepository.get = get_unbound  # type: ignore[assignment]  # except in pyright and ty and pyrefly
 
 
 async def pop_with_a_default(kv: AsyncLocalKvRepository, default: str) -> None:
     assert_type(await kv.pop("key", default), bytes | str | None)
+
+
+def qualified_name(kv: AsyncLocalKvRepository) -> str:
+    return kv.get.__qualname__  # ty: ignore[missing-union-attribute]  # in ty, no `Callable` has it
