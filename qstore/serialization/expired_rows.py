@@ -75,9 +75,10 @@ def _refuse_expired(field: str, rows: list[Any]) -> None:
 @lru_cache(maxsize=1000)
 def _is_leaf(kind: type) -> bool:
     """Whether a value of this class neither is a row nor can contain one."""
-    if issubclass(kind, (dict, *_COLLECTIONS)) or _is_table_model(kind):
+    has_nested_values = _nested_fields(kind) or _other_attributes(kind)
+    if has_nested_values or _is_table_model(kind):
         return False
-    return not _nested_fields(kind) and not _other_attributes(kind)
+    return not issubclass(kind, (dict, *_COLLECTIONS))
 
 
 @lru_cache(maxsize=1000)
