@@ -24,6 +24,7 @@ _COLUMN = re.compile(r"^ +(?:ADD COLUMN IF NOT EXISTS )?([a-z_]+) +(DOUBLE PRECI
 
 _NAMES_IN_CATALOG = {"BIGSERIAL": "bigint", "TIMESTAMPTZ": "timestamp with time zone"}
 _INTEGERS = ("smallint", "integer", "bigint")
+_IN_MILLISECONDS = ("expires_at", "enqueued_at", "visible_at", "dead_at")  # these times need 64 bits
 _BYTEWISE_COLLATIONS = ("C", "POSIX", "ucs_basic", "C.utf8", "C.UTF-8", "pg_c_utf8", "pg_unicode_fast")
 
 
@@ -76,8 +77,7 @@ def _faults(table: str, expected: ColumnDefinition, found: ColumnDefinition) -> 
 def _suitable_types(expected: ColumnDefinition) -> tuple[str, ...]:
     if expected.type == "text":
         return ("text", "character varying")
-    is_time = expected.name.endswith("_at")  # milliseconds since 1970 need 64 bits
-    if expected.type in _INTEGERS and not is_time:
+    if expected.type in _INTEGERS and expected.name not in _IN_MILLISECONDS:
         return _INTEGERS
     return (expected.type,)
 
