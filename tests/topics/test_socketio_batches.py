@@ -104,7 +104,7 @@ class AsyncEmitter(Emitter):
 
     async def write(self, database, topic, values, ttl):
         await asyncio.to_thread(self.hold_write, values)
-        await publish_now(database, topic, values, ttl)  # type: ignore[misc, func-returns-value]
+        await publish_now(database, topic, values, ttl)  # type: ignore[misc, func-returns-value]  # awaitable here
 
     def close(self):
         self.submit(self.manager.close).result(PATIENCE)
