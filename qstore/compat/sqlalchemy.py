@@ -334,6 +334,12 @@ def connections_of(transaction: SessionTransaction) -> list[Connection]:
     return list(dict.fromkeys(connections))  # each connection also has an entry under its engine
 
 
+def known_connections(session: Session) -> set[Connection]:
+    """Return the connections of a session's current transaction. Without `_connections`, the set is empty."""
+    binds = getattr(session.get_transaction(), "_connections", ())
+    return {bind for bind in binds if isinstance(bind, Connection)}
+
+
 def own_transaction(transaction: SessionTransaction, connection: Connection) -> Any:
     """Return the transaction that the session has begun on a connection. None if it is bound to the connection."""
     _, root, _, closes = transaction._connections[connection]

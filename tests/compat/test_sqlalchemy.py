@@ -241,5 +241,12 @@ def test_without_connections_the_session_of_a_connection_is_not_guessed(rename, 
         compat.uses_connection(session.begin(), session.connection())
 
 
+def test_without_connections_a_session_has_no_known_connections(rename, new_engine):
+    rename("sqlalchemy.orm.session", "_connections")
+    with Session(new_engine()) as session:
+        session.connection()
+        assert compat.known_connections(session) == set()
+
+
 def test_without_the_listeners_of_an_instance_those_of_its_class_count_too():
     assert compat.instance_listeners((print, repr)) == [print, repr]

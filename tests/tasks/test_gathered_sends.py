@@ -112,31 +112,74 @@ def test_a_drained_task_can_gather_sends(app):
     assert app.calls == [0]
 
 
-def test_sends_that_wait_for_their_turn_do_not_outlast_a_rollback(app):
-    """If one member of `gather` fails, the others go on while the request rolls back."""
+async def start_sends(task, bind):
+    """Leave one send running and two waiting, as `gather` does if another of its members fails."""
+    await bind.execute(select(1))
+    sends = asyncio.gather(*(task.send(bind, number) for number in range(3)), return_exceptions=True)
+    await asyncio.sleep(0)
+    return sends
+
+
+@mysql_in_ci("app")
+@pytest.mark.parametrize("kind", ["session", "connection"])
+@pytest.mark.parametrize("in_savepoint", [False, True], ids=["transaction", "savepoint"])
+@pytest.mark.parametrize(("end", "expected"), [("commit", [0, 1, 2]), ("rollback", [])])
+def test_a_commit_or_rollback_includes_the_waiting_sends(app, kind, in_savepoint, end, expected):
     record = app.recorder()
-    rolled_back = asyncio.Event()
+
+    async def request():
+        async with transaction(app, kind) as bind:
+            await app.tasks.stores.localkv(bind).put("cart", b"apple")
+            ending = await bind.begin_nested() if in_savepoint else bind
+            sends = await start_sends(record, bind)
+            await getattr(ending, end)()
+            return await sends
+
+    assert [type(sent) for sent in asyncio.run(request())] == [qstore.Sent] * 3
+    app.drain()
+    assert app.calls == expected
+
+
+def test_the_waiting_sends_do_not_reopen_a_closed_session(app):
+    record = app.recorder()
+
+    async def request():
+        async with transaction(app) as session:
+            await record.send(session, "first")
+            sends = await start_sends(record, session)
+            await session.close()
+            return await sends
+
+    *_, refusal = asyncio.run(request())
+    assert "transaction has ended" in str(refusal)
+    assert app.drain() == 0
+
+
+def test_a_commit_that_is_cancelled_while_it_waits_leaves_nothing_in_the_pool(app):
+    record = app.recorder()
     written = asyncio.Event()
 
-    class Slow(qstore.Middleware):
+    class Stuck(qstore.Middleware):
         @contextmanager
         def around_send(self, sending):
             yield
             written.set()
-            await_only(rolled_back.wait())
+            await_only(asyncio.Future())
 
     async def request():
-        async with transaction(app) as session:
-            sends = asyncio.gather(record.send(session, 1), record.send(session, 2), return_exceptions=True)
-            await written.wait()
-            await session.rollback()
-            rolled_back.set()
-            return await sends
+        async with app.async_engine() as engine:
+            async with engine.connect() as connection:
+                sends = await start_sends(record, connection)
+                await written.wait()
+                with pytest.raises(TimeoutError):
+                    await asyncio.wait_for(connection.commit(), 0.01)
+                sends.cancel()
+            async with engine.begin() as connection:
+                await connection.execute(select(1))
 
-    app.tasks.add_middleware(Slow())
-    _, refusal = asyncio.run(request())
+    app.tasks.add_middleware(Stuck())
+    asyncio.run(request())
     assert app.drain() == 0
-    assert "transaction has ended" in str(refusal)
 
 
 @pytest.mark.parametrize("kind", ["session", "connection"])

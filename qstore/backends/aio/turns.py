@@ -5,13 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, TypeVar
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary, WeakSet, ref
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session
 
+from qstore.compat.sqlalchemy import await_only, known_connections, listen
+
 R = TypeVar("R")
+
+_ENDS = ("commit", "rollback", "release_savepoint", "rollback_savepoint")
 
 
 class _BindLock(asyncio.Lock):
@@ -20,6 +25,11 @@ class _BindLock(asyncio.Lock):
         self.loop = ref(asyncio.get_running_loop())
         self.turn: object = None
         """Identifies the operation that holds the lock."""
+        self.listened_to: WeakSet[Connection | Session] = WeakSet()
+
+    @property
+    def is_held_by_other(self) -> bool:
+        return self.locked() and self.turn not in _enclosing_turns.get()
 
 
 _locks: WeakKeyDictionary[Connection | Session, _BindLock] = WeakKeyDictionary()
@@ -48,3 +58,37 @@ async def in_turn(bind: Connection | Session, operation: Callable[..., Awaitable
         finally:
             lock.turn = None
             _enclosing_turns.set(enclosing)  # `reset` would fail if the garbage collector closes this coroutine
+
+
+def end_transaction_in_turn(bind: Connection | Session) -> None:
+    """If an operation is running on this bind, let commits and rollbacks wait for their turn too.
+
+    When one member of `asyncio.gather` fails, the caller goes on although the others have not ended.
+    """
+    lock = _locks.get(bind)
+    if lock is None or not lock.is_held_by_other:
+        return
+    if isinstance(bind, Session) and bind not in lock.listened_to:
+        lock.listened_to.add(bind)
+        event.listen(bind, "before_commit", _wait_for_turn)  # after this event, a session refuses statements
+    connections = known_connections(bind) if isinstance(bind, Session) else {bind}
+    for connection in connections.difference(lock.listened_to):
+        lock.listened_to.add(connection)
+        for name in _ENDS:
+            listen(connection, name, partial(_before_end, ref(bind)))
+
+
+def _wait_for_turn(bind: Connection | Session) -> None:
+    if _locks[bind].is_held_by_other:
+        await_only(in_turn(bind, asyncio.sleep, 0))
+
+
+def _before_end(weak_bind: ref[Connection | Session], connection: Connection, *_: object) -> None:
+    bind = weak_bind()
+    if bind is None:
+        return
+    try:
+        _wait_for_turn(bind)
+    except asyncio.CancelledError:
+        connection.invalidate()  # otherwise it would return to the pool with its open transaction
+        raise
