@@ -122,5 +122,6 @@ def _other_path(new: str, stored: str) -> StepMisuse:
     return StepMisuse(
         f"strict_replay: the step {short_repr(new)} is new to this call, but an earlier run went on to"
         f" {short_repr(stored)} here. Either the code has changed: retry the call under the code that stored its steps."
+        " A cancellation needs that code too, for the undos."
         " Or the task depends on a value that it reads outside a step: read it in a step"
     )
