@@ -140,6 +140,20 @@ def test_a_commit_or_rollback_includes_the_waiting_sends(app, kind, in_savepoint
     assert app.calls == expected
 
 
+def test_a_commit_between_two_turns_includes_the_waiting_sends(app):
+    record = app.recorder()
+
+    async def request():
+        async with transaction(app) as session:
+            later = asyncio.gather(record.send(session, 2), record.send(session, 3))
+            await record.send(session, 1)
+            await session.commit()
+            await later
+
+    asyncio.run(request())
+    assert app.drain() == 3
+
+
 def test_the_waiting_sends_do_not_reopen_a_closed_session(app):
     record = app.recorder()
 

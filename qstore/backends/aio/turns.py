@@ -25,11 +25,13 @@ class _BindLock(asyncio.Lock):
         self.loop = ref(asyncio.get_running_loop())
         self.turn: object = None
         """Identifies the operation that holds the lock."""
+        self.operations = 0
+        """How many operations hold the lock or wait for it. `locked()` is false between two of them."""
         self.listened_to: WeakSet[Connection | Session] = WeakSet()
 
     @property
-    def is_held_by_other(self) -> bool:
-        return self.locked() and self.turn not in _enclosing_turns.get()
+    def has_others_ahead(self) -> bool:
+        return self.operations > 0 and self.turn not in _enclosing_turns.get()
 
 
 _locks: WeakKeyDictionary[Connection | Session, _BindLock] = WeakKeyDictionary()
@@ -50,14 +52,18 @@ async def in_turn(bind: Connection | Session, operation: Callable[..., Awaitable
     enclosing = _enclosing_turns.get()
     if lock.turn in enclosing:
         return await operation(*args)
-    async with lock:
-        lock.turn = object()
-        _enclosing_turns.set((*enclosing, lock.turn))
-        try:
-            return await operation(*args)
-        finally:
-            lock.turn = None
-            _enclosing_turns.set(enclosing)  # `reset` would fail if the garbage collector closes this coroutine
+    lock.operations += 1
+    try:
+        async with lock:
+            lock.turn = object()
+            _enclosing_turns.set((*enclosing, lock.turn))
+            try:
+                return await operation(*args)
+            finally:
+                lock.turn = None
+                _enclosing_turns.set(enclosing)  # `reset` would fail if the garbage collector closes this coroutine
+    finally:
+        lock.operations -= 1
 
 
 def end_transaction_in_turn(bind: Connection | Session) -> None:
@@ -66,7 +72,7 @@ def end_transaction_in_turn(bind: Connection | Session) -> None:
     When one member of `asyncio.gather` fails, the caller goes on although the others have not ended.
     """
     lock = _locks.get(bind)
-    if lock is None or not lock.is_held_by_other:
+    if lock is None or not lock.has_others_ahead:
         return
     if isinstance(bind, Session) and bind not in lock.listened_to:
         lock.listened_to.add(bind)
@@ -79,7 +85,7 @@ def end_transaction_in_turn(bind: Connection | Session) -> None:
 
 
 def _wait_for_turn(bind: Connection | Session) -> None:
-    if _locks[bind].is_held_by_other:
+    if _locks[bind].has_others_ahead:
         await_only(in_turn(bind, asyncio.sleep, 0))
 
 
