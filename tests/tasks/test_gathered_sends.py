@@ -169,6 +169,30 @@ def test_the_waiting_sends_do_not_reopen_a_closed_session(app):
     assert app.drain() == 0
 
 
+def test_the_running_send_does_not_reopen_a_closed_session(app):
+    """Its new transaction could wait for a lock of the old one, whose rollback waits for the send."""
+    record = app.recorder()
+
+    class Late(qstore.Middleware):
+        @contextmanager
+        def around_send(self, sending):
+            await_only(asyncio.sleep(0))
+            yield
+
+    async def request():
+        async with transaction(app) as session:
+            sends = await start_sends(record, session)
+            await session.close()
+            await sends
+            assert not session.in_transaction()
+            await record.send(session, "later")
+
+    app.tasks.add_middleware(Late())
+    asyncio.run(request())
+    app.drain()
+    assert app.calls == ["later"]
+
+
 def test_a_commit_that_is_cancelled_while_it_waits_leaves_nothing_in_the_pool(app):
     record = app.recorder()
     written = asyncio.Event()

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, TypeVar
@@ -94,7 +95,19 @@ def _before_end(weak_bind: ref[Connection | Session], connection: Connection, *_
     if bind is None:
         return
     try:
-        _wait_for_turn(bind)
+        with _without_autobegin(bind) if isinstance(bind, Session) else nullcontext():
+            _wait_for_turn(bind)
     except asyncio.CancelledError:
         connection.invalidate()  # otherwise it would return to the pool with its open transaction
         raise
+
+
+@contextmanager
+def _without_autobegin(session: Session) -> Iterator[None]:
+    """Keep operations from reopening a closing session. A new transaction could wait for the locks of the old one."""
+    autobegin = session.autobegin
+    session.autobegin = False
+    try:
+        yield
+    finally:
+        session.autobegin = autobegin
