@@ -170,7 +170,7 @@ def test_the_waiting_sends_do_not_reopen_a_closed_session(app):
 
 
 def test_the_running_send_does_not_reopen_a_closed_session(app):
-    """Its new transaction could wait for a lock of the old one, whose rollback waits for the send."""
+    """The rollback waits for the send. In a new transaction, the send could wait for the locks of the session."""
     record = app.recorder()
 
     class Late(qstore.Middleware):
