@@ -335,7 +335,10 @@ def connections_of(transaction: SessionTransaction) -> list[Connection]:
 
 
 def known_connections(session: Session) -> set[Connection]:
-    """Return the connections of a session's current transaction. Without `_connections`, the set is empty."""
+    """Return the connections of a session's current transaction. Without `_connections`, the set is empty.
+
+    The public `Session.connection` can open a connection, and fails while another asyncio task opens one.
+    """
     binds = getattr(session.get_transaction(), "_connections", ())
     return {bind for bind in binds if isinstance(bind, Connection)}
 
