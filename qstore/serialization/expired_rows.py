@@ -6,15 +6,14 @@ because a table model validates nothing.
 
 from __future__ import annotations
 
+import marshal
 import sys
 from collections import deque
-from dataclasses import fields, is_dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
-from itertools import chain, filterfalse, repeat
-from operator import methodcaller
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin
 from uuid import UUID
@@ -26,62 +25,77 @@ from qstore.errors import InvalidInput
 
 _SCALARS = (str, int, float, bytes, date, time, timedelta, Decimal, UUID, Enum, NoneType)
 
-_COLLECTIONS = (list, tuple, set, frozenset, deque)
+_COLLECTIONS = (dict, list, tuple, set, frozenset, deque)
+
+
+@dataclass(frozen=True, slots=True)
+class _Shape:
+    """Where the values of a class can have a row."""
+
+    is_row: bool
+    is_collection: bool
+    fields: list[str]
+    attributes: list[str]
 
 
 def refuse_expired_rows(field: str, value: Any) -> None:
     """Raise InvalidInput, for the argument `field`, if a value is or contains a row that is expired as a whole.
 
-    Each send runs this. So it searches level by level, takes all parts of one class at once, and calls no Python
-    function for an ordinary value.
+    Each send runs this, so it calls no Python function for each model or scalar.
     """
-    if "sqlmodel" not in sys.modules or _is_leaf(value.__class__):
+    if "sqlmodel" not in sys.modules or _shape_of(value.__class__) is None:
         return
-    level = [value]
+    parts = [value]
     seen: set[int] = set()
-    while level:
-        below: list[Any] = []
-        for kind in filterfalse(_is_leaf, set(map(type, level))):
-            parts: list[Any] = []
-            for part in level:
-                if type(part) is kind and id(part) not in seen:
-                    parts.append(part)
-            seen.update(map(id, parts))
-            if _is_table_model(kind):
-                _refuse_expired(field, parts)
-            if issubclass(kind, dict):
-                below += chain.from_iterable(map(dict.values, parts))
-            elif issubclass(kind, _COLLECTIONS):
-                below += chain.from_iterable(parts)
-            for name in _nested_fields(kind):  # `getattr` would load a row, or warn of a deprecated field
-                below += map(methodcaller("get", name), map(vars, parts))
-            for name in _other_attributes(kind):
-                below += map(getattr, parts, repeat(name), repeat(None))
-        level = below
-
-
-def _refuse_expired(field: str, rows: list[Any]) -> None:
-    for row in rows:
-        kind: type = type(row)
-        if vars(row).keys() >= _model_fields(kind):  # a `model_copy` expires with its row, but keeps its values
+    for part in parts:  # the loop adds the parts of each part
+        kind: type = type(part)
+        shape = _shape_of(kind)
+        if shape is None or id(part) in seen:
             continue
-        state = inspect(row, raiseerr=False)
-        if state is not None and state.expired:
-            found = f"found an expired {kind.__name__}, as after a commit"
-            advice = "Call session.refresh(row) first, or create the session with expire_on_commit=False"
-            raise InvalidInput(field, f"expected a row whose attributes are loaded, {found}. {advice}")
+        seen.add(id(part))
+        if shape.is_row:
+            _refuse_if_expired(field, part)
+        if shape.is_collection and not _has_only_builtins(part):
+            parts += part.values() if isinstance(part, dict) else part
+        for name in shape.fields:  # `getattr` would load a row, or warn of a deprecated field
+            parts.append(part.__dict__.get(name))
+        for name in shape.attributes:
+            parts.append(getattr(part, name, None))
 
 
-@lru_cache(maxsize=1000)
-def _is_leaf(kind: type) -> bool:
-    """Whether a value of this class neither is a row nor can contain one."""
-    has_nested_values = _nested_fields(kind) or _other_attributes(kind)
-    if has_nested_values or _is_table_model(kind):
+def _has_only_builtins(collection: Any) -> bool:
+    """`marshal` refuses instances of other classes at any depth, and is several times faster than a search in Python."""
+    try:
+        marshal.dumps(collection)
+    except ValueError:
         return False
-    return not issubclass(kind, (dict, *_COLLECTIONS))
+    return True
+
+
+def _refuse_if_expired(field: str, row: Any) -> None:
+    kind: type = type(row)
+    if vars(row).keys() >= _model_fields(kind):  # a `model_copy` expires with its row, but keeps its values
+        return
+    state = inspect(row, raiseerr=False)
+    if state is not None and state.expired:
+        found = f"found an expired {kind.__name__}, as after a commit"
+        advice = "Call session.refresh(row) first, or create the session with expire_on_commit=False"
+        raise InvalidInput(field, f"expected a row whose attributes are loaded, {found}. {advice}")
 
 
 @lru_cache(maxsize=1000)
+def _shape_of(kind: type) -> _Shape | None:
+    """Return None if a value of this class neither is a row nor can contain one."""
+    shape = _Shape(
+        is_row=_is_table_model(kind),
+        is_collection=issubclass(kind, _COLLECTIONS),
+        fields=_nested_fields(kind),
+        attributes=_other_attributes(kind),
+    )
+    has_parts = shape.is_collection or shape.fields or shape.attributes
+    return shape if shape.is_row or has_parts else None
+
+
 def _nested_fields(kind: type) -> list[str]:
     """Return the names of those fields of a model whose types allow a row."""
     if not issubclass(kind, BaseModel):
@@ -91,14 +105,9 @@ def _nested_fields(kind: type) -> list[str]:
 
 def _has_only_scalars(annotation: object) -> bool:
     arguments = get_args(annotation)
-    if arguments and get_origin(annotation) in (Union, UnionType, dict, *_COLLECTIONS):
+    if arguments and get_origin(annotation) in (Union, UnionType, *_COLLECTIONS):
         return all(map(_has_only_scalars, arguments))
     return isinstance(annotation, type) and issubclass(annotation, _SCALARS)
-
-
-@lru_cache(maxsize=1000)
-def _is_table_model(kind: type) -> bool:
-    return issubclass(kind, BaseModel) and _is_mapped(kind)
 
 
 @lru_cache(maxsize=1000)
@@ -109,7 +118,6 @@ def _model_fields(kind: type) -> frozenset[str]:
     return frozenset(name for name, field in kind.model_fields.items() if not field.exclude)
 
 
-@lru_cache(maxsize=1000)
 def _other_attributes(kind: type) -> list[str]:
     """Return the attribute with a model's additional fields, or the names of a dataclass's fields."""
     if issubclass(kind, BaseModel) and kind.model_config.get("extra") == "allow":
@@ -117,6 +125,10 @@ def _other_attributes(kind: type) -> list[str]:
     if is_dataclass(kind) and not _is_mapped(kind):  # pydantic itself loads the fields of a mapped dataclass
         return [field.name for field in fields(kind)]
     return []
+
+
+def _is_table_model(kind: type) -> bool:
+    return issubclass(kind, BaseModel) and _is_mapped(kind)
 
 
 def _is_mapped(kind: type) -> bool:

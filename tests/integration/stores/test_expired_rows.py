@@ -95,6 +95,7 @@ WRITES = {
     "typed event": lambda bind, row: stores.transport(bind, event_type=Product).publish("shop", row),
     "event": lambda bind, row: stores.transport(bind).publish("shop", qstore.Event(kind="new", data={"row": row})),
     "additional field": lambda bind, row: stores.localqueue(bind).send(Note.model_validate({"row": row})),
+    "among builtins": lambda bind, row: stores.localqueue(bind).send(Note.model_validate({"a": [1, {"b": ([], row)}]})),
     "argument": lambda bind, row: advertise.send(bind, Offer(product=row)),
 }
 
