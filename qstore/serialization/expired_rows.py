@@ -18,7 +18,7 @@ from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin
 from uuid import UUID
 
-from pydantic import BaseModel
+from pydantic import BaseModel, TypeAdapter
 from sqlalchemy import inspect
 
 from qstore.errors import InvalidInput
@@ -38,10 +38,28 @@ class _Shape:
     attributes: list[str]
 
 
+@lru_cache(maxsize=1000)
+def can_read_rows(adapter: TypeAdapter[Any]) -> bool:
+    """Whether a type has a table model. Otherwise a row would arrive as another class, which the round trip shows."""
+    if not isinstance(adapter.core_schema, dict):  # pydantic has not built the schema yet
+        return True
+    if "sqlmodel" not in sys.modules:
+        return False
+    nodes: list[Any] = [adapter.core_schema]
+    seen: set[int] = set()
+    for node in nodes:  # the loop adds the children of each node
+        if isinstance(node, type) and _is_table_model(node):
+            return True
+        if isinstance(node, _COLLECTIONS) and id(node) not in seen:
+            seen.add(id(node))
+            nodes += node.values() if isinstance(node, dict) else node
+    return False
+
+
 def refuse_expired_rows(field: str, value: Any) -> None:
     """Raise InvalidInput, for the argument `field`, if a value is or contains a row that is expired as a whole.
 
-    Each send runs this, so it calls no Python function for each model or scalar.
+    This runs for many sends, so it calls no Python function for a scalar or a model that is no row.
     """
     if "sqlmodel" not in sys.modules or _shape_of(value.__class__) is None:
         return
@@ -64,7 +82,7 @@ def refuse_expired_rows(field: str, value: Any) -> None:
 
 
 def _has_only_builtins(collection: Any) -> bool:
-    """`marshal` refuses instances of other classes at any depth, and is several times faster than a search in Python."""
+    """`marshal` refuses instances of other classes at any depth, much faster than a search in Python."""
     try:
         marshal.dumps(collection)
     except ValueError:

@@ -1,10 +1,10 @@
 """A commit expires a SQLModel row, and pydantic would then write it as `{}`."""
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
-from pydantic import BaseModel, computed_field
+from pydantic import BaseModel, PlainSerializer, PlainValidator, computed_field
 from sqlalchemy import MetaData, create_engine
 from sqlalchemy.orm import Session
 
@@ -122,6 +122,36 @@ def test_an_expired_row_is_refused_although_a_computed_field_would_load_it(sessi
         as_received(session, tag)
 
 
+@pytest.mark.parametrize("kind", [list[Any], list[SQLModel]], ids=str)
+def test_an_expired_row_is_refused_although_the_type_names_no_table_model(session, pear, kind):
+    with pytest.raises(qstore.InvalidInput, match="Product"):
+        stores.localkv(session).typed(kind).put("all", [pear])
+
+
+def test_an_expired_row_is_refused_before_pydantic_has_built_the_schema(session, pear):
+    class Deferred(BaseModel, defer_build=True):
+        product: Product
+
+    with pytest.raises(qstore.InvalidInput, match=ADVICE):
+        stores.localkv(session).typed(Deferred).put("pear", Deferred.model_construct(product=pear))
+
+
+def test_an_expired_row_is_refused_in_a_recursive_type(session, pear):
+    class Bundle(BaseModel):
+        parts: list["Bundle | Product"]
+
+    with pytest.raises(qstore.InvalidInput, match=ADVICE):
+        stores.localkv(session).typed(Bundle).put("fruit", Bundle(parts=[Bundle(parts=[pear])]))
+
+
+def test_a_type_without_a_table_model_can_store_an_expired_row_as_its_id(session, pear):
+    load = PlainValidator(lambda key: session.get(Product, key))
+    by_ids: Any = list[Annotated[Any, load, PlainSerializer(lambda row: row.id)]]
+    products = stores.localkv(session).typed(by_ids)
+    products.put("all", [pear])
+    assert products.get("all") == [pear]
+
+
 def test_a_new_row_needs_no_id(session):
     values: dict[str, Any] = {"name": "pear"}
     assert as_received(session, Product(**values)) == values
@@ -153,7 +183,7 @@ def test_an_excluded_field_can_have_an_expired_row(session, pear):
 
 
 def test_a_value_that_contains_itself_is_still_refused(session):
-    loop: list[Any] = []
+    loop: list[Any] = [Note()]
     loop.append(loop)
     with pytest.raises(qstore.InvalidInput, match="Circular reference"):
-        stores.localkv(session).typed(list[Any]).put("loop", loop)
+        as_received(session, Note.model_validate({"loop": loop}))
