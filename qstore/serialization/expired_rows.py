@@ -39,8 +39,8 @@ class _Shape:
 
 
 @lru_cache(maxsize=1000)
-def can_read_rows(adapter: TypeAdapter[Any]) -> bool:
-    """Whether a type has a table model. Otherwise a row would arrive as another class, which the round trip shows."""
+def has_table_model(adapter: TypeAdapter[Any]) -> bool:
+    """Whether a type names a table model at any depth. True if that is unknown."""
     if not isinstance(adapter.core_schema, dict):  # pydantic has not built the schema yet
         return True
     if "sqlmodel" not in sys.modules:

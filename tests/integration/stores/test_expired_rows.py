@@ -1,6 +1,6 @@
 """A commit expires a SQLModel row, and pydantic would then write it as `{}`."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any
 
 import pytest
@@ -126,6 +126,16 @@ def test_an_expired_row_is_refused_although_a_computed_field_would_load_it(sessi
 def test_an_expired_row_is_refused_although_the_type_names_no_table_model(session, pear, kind):
     with pytest.raises(qstore.InvalidInput, match="Product"):
         stores.localkv(session).typed(kind).put("all", [pear])
+
+
+def test_an_expired_row_is_refused_in_a_field_that_is_not_compared(session, pear):
+    @dataclass
+    class Job:
+        priority: int
+        item: Any = field(compare=False)
+
+    with pytest.raises(qstore.InvalidInput, match=ADVICE):
+        stores.localkv(session).typed(Job).put("next", Job(1, pear))
 
 
 def test_an_expired_row_is_refused_before_pydantic_has_built_the_schema(session, pear):
