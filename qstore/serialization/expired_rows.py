@@ -6,7 +6,6 @@ because a table model validates nothing.
 
 from __future__ import annotations
 
-import marshal
 import sys
 from collections import deque
 from dataclasses import dataclass, fields, is_dataclass
@@ -24,6 +23,8 @@ from sqlalchemy import inspect
 from qstore.errors import InvalidInput
 
 _SCALARS = (str, int, float, bytes, date, time, timedelta, Decimal, UUID, Enum, NoneType)
+
+_JSON_SCALARS = frozenset({str, int, float, bool, NoneType})
 
 _COLLECTIONS = (dict, list, tuple, set, frozenset, deque)
 
@@ -67,27 +68,29 @@ def refuse_expired_rows(field: str, value: Any) -> None:
     seen: set[int] = set()
     for part in parts:  # the loop adds the parts of each part
         kind: type = type(part)
-        shape = _shape_of(kind)
-        if shape is None or id(part) in seen:
+        if kind in _JSON_SCALARS:
             continue
-        seen.add(id(part))
+        identity = id(part)
+        if identity in seen:
+            continue
+        seen.add(identity)
+        if kind is dict:  # JSON's own types are the most frequent, and need no shape
+            parts += part.values()
+            continue
+        if kind is list:
+            parts += part
+            continue
+        shape = _shape_of(kind)
+        if shape is None:
+            continue
         if shape.is_row:
             _refuse_if_expired(field, part)
-        if shape.is_collection and not _has_only_builtins(part):
+        if shape.is_collection:
             parts += part.values() if isinstance(part, dict) else part
         for name in shape.fields:  # `getattr` would load a row, or warn of a deprecated field
             parts.append(part.__dict__.get(name))
         for name in shape.attributes:
             parts.append(getattr(part, name, None))
-
-
-def _has_only_builtins(collection: Any) -> bool:
-    """`marshal` refuses instances of other classes at any depth, much faster than a search in Python."""
-    try:
-        marshal.dumps(collection)
-    except ValueError:
-        return False
-    return True
 
 
 def _refuse_if_expired(field: str, row: Any) -> None:
