@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 FIRST_STORED_BY = "07eb86d2"
 TOPICS_FIRST_STORED_BY = "133b608f"
 BOUNDED_CACHES_FIRST_STORED_BY = "d556072b"
+STRICT_WORKFLOWS_FIRST_STORED_BY = "b5768e52"
 
 DATABASES = [
     "sqlite",
@@ -34,7 +35,9 @@ def test_keys_and_calls_of_a_release_hold(
         url = engine.url.render_as_string(hide_password=False)
         cache_url = url.replace("shop.sqlite", "cache.sqlite")
         arguments = [url, cache_url]
-        if RELEASES.index(release) >= RELEASES.index(BOUNDED_CACHES_FIRST_STORED_BY):
+        if RELEASES.index(release) >= RELEASES.index(STRICT_WORKFLOWS_FIRST_STORED_BY):
+            arguments.append("--strict-workflows")
+        elif RELEASES.index(release) >= RELEASES.index(BOUNDED_CACHES_FIRST_STORED_BY):
             arguments.append("--bounded-caches")
         elif RELEASES.index(release) >= RELEASES.index(TOPICS_FIRST_STORED_BY):
             arguments.append("--topics")

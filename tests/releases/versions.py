@@ -25,6 +25,7 @@ RELEASES = [
     "07eb86d2",  # 0.8.0
     "133b608f",  # 0.9.0
     "d556072b",  # 0.10.0
+    "b5768e52",  # 0.11.0
 ]
 """The commit of each release. All tests of this folder run for each of them."""
 

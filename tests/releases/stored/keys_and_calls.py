@@ -2,7 +2,8 @@
 
 Run `python -m tests.releases.stored.keys_and_calls fill URL CACHE_URL` with a release, then `use` with the checkout.
 Append `--topics` for the new stored data of 0.9.0: topics, moving and sliding windows, and hashed keys.
-Append `--bounded-caches` instead to add the bounded caches of 0.10.0 too.
+Append `--bounded-caches` instead to add the bounded caches of 0.10.0 too, or `--strict-workflows` to also add the
+steps of the strict workflows of 0.11.0.
 """
 
 from __future__ import annotations
@@ -177,7 +178,44 @@ class ShopWithBoundedCaches(ShopWithTopics):
         super().use()
 
 
-SHOPS = {"--topics": ShopWithTopics, "--bounded-caches": ShopWithBoundedCaches}
+class ShopWithStrictWorkflows(ShopWithBoundedCaches):
+    """The application also has a task with `strict_replay`. In one of its calls, `use` renames a finished step."""
+
+    def __init__(self, url: str, cache_url: str) -> None:
+        super().__init__(url, cache_url)
+        self.half = "fill"
+        self.strict_refs = self.kv.typed(str, prefix="strict:")
+
+        @tasks.task(name="strict", atomic=False, strict_replay=True, keep_result=DAY)
+        def strict(is_renamed: bool) -> str:
+            first = steps.options(undo=print).run("first", str, self.half)
+            second = steps.run(self.half if is_renamed else "second", str, self.half)
+            steps.wait("waiting", "go", DAY)
+            third = steps.run("third", str, self.half)
+            return f"{first} {second} {third}"
+
+        self.strict = strict
+
+    def fill(self) -> None:
+        metadata.create_all(self.engine)
+        self.strict_refs.put("unchanged", self.strict.send(self.engine, is_renamed=False).ref)
+        self.strict_refs.put("renamed", self.strict.send(self.engine, is_renamed=True).ref)
+        super().fill()  # last, because it ends the process
+
+    def use(self) -> None:
+        self.half = "use"
+        super().use()  # first, because it sends the signal and runs the calls
+        unchanged = self.strict_refs.get("unchanged") or ""
+        renamed = tasks.status(self.engine, self.strict_refs.get("renamed") or "")
+        expect("a strict workflow", self.strict.result(self.engine, unchanged), "fill fill use")
+        expect("a strict workflow with a renamed step", renamed and renamed.state, "dead")
+
+
+SHOPS = {
+    "--topics": ShopWithTopics,
+    "--bounded-caches": ShopWithBoundedCaches,
+    "--strict-workflows": ShopWithStrictWorkflows,
+}
 
 if __name__ == "__main__":
     imported_site()
