@@ -83,7 +83,8 @@ def test_a_page_runs_few_statements(empty_engine):
             visit(address)  # the first visit looks at the schema
             statements.clear()
             visit(address)
-            counts[address] = len(statements)
+            # The statements that turn PostgreSQL's JIT compiler off and on read no table.
+            counts[address] = len([statement for statement in statements if "set_config('jit'" not in statement])
     assert {address.partition("?")[0].removeprefix("./") for address in counts} == set(PAGES)
     assert {address: count for address, count in counts.items() if count > NEEDS_MORE.get(address, MOST)} == {}
 
