@@ -94,10 +94,12 @@ class MessageProcessor:
         return has_messages or bool(self.cancellations.placeholders)
 
     @property
-    def count_leased(self) -> int:
-        """How many messages the worker has yet to handle, settle or delete."""
+    def count_unfinished(self) -> int:
+        """How many messages the worker has yet to handle, settle or delete, or to free the slots of."""
         consumer = self._consumer
-        return len(consumer.leased) + consumer.count_unsettled + len(self.cancellations.placeholders)
+        # The leases first: a delivery joins the other two before it leaves them.
+        deliveries = {*list(consumer.leased), *self._stages.awaiting_release, *self.acks.refused}
+        return len(deliveries) + consumer.count_unsettled + len(self.cancellations.placeholders)
 
     @property
     def is_settled(self) -> bool:

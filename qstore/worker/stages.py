@@ -27,6 +27,19 @@ class Stages:
         self._leases = leases
         self._acks = acks
         self._sessions = sessions
+        self._admitted: set[Delivery] = set()
+        """The deliveries from the start of their job's `admit` to the end of its `release`."""
+        self._releasing: set[Delivery] = set()
+        """The deliveries whose job is in `release`."""
+
+    @property
+    def awaiting_release(self) -> list[Delivery]:
+        """The deliveries whose `release` is running or still to come. It can make other messages due.
+
+        A message can be acked before that. An abandoned handler may hang, so it counts only once its `release` runs.
+        """
+        admitted = list(self._admitted)
+        return [delivery for delivery in admitted if delivery in self._releasing or not delivery.is_abandoned]
 
     def run(self, delivery: Delivery) -> None:
         """Run the handler once. After its success, the ack is committed, or waits for a batch."""
@@ -41,6 +54,7 @@ class Stages:
             run = job.check(delivery)  # the deadline, the dependencies and the arguments
             try:
                 if job.needs_admission:  # limits, the unique key, and what earlier runs have left
+                    self._admitted.add(delivery)
                     job.admit(run, partial(self._leases.write_with_lease, delivery))
                 with run:
                     if job.has_middleware or self._around is not None:
@@ -53,12 +67,20 @@ class Stages:
                 raise
             finally:
                 if job.needs_admission:
-                    job.release()
+                    self._release(delivery)
         finally:
             if session is not None:
                 session.end()
         if session is None:  # only now: a failure of `around` counts, because nothing was committed
             self._acks.add_if_needed(delivery)
+
+    def _release(self, delivery: Delivery) -> None:
+        self._releasing.add(delivery)
+        try:
+            delivery.job.release()
+        finally:
+            self._admitted.discard(delivery)
+            self._releasing.discard(delivery)
 
     def _run_and_commit(self, delivery: Delivery, session: AttemptSession | None, context: object) -> None:
         """Call the handler, and commit its session, if it has one. `context`: the value of `around`.

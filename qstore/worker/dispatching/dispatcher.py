@@ -215,7 +215,7 @@ class Dispatcher:
     def load(self) -> Load:
         """For a drain: return how busy the dispatcher is."""
         return Load(
-            messages=sum(queue.processor.count_leased for queue in self._queues),
+            messages=sum(queue.processor.count_unfinished for queue in self._queues),
             blocked_queues=sum(not queue.claiming.is_open for queue in self._queues),
         )
 
