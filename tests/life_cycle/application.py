@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session, declarative_base
 
 import qstore
 from qstore import steps
-from qstore.calls.parking import Parked
+from qstore.calls.polling import Polls
 from qstore.calls.schedules.keys import first_due_keys
 from qstore.tasks.schedules.at_run_time import DueTicks
 from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES, REQUESTS, Database, effects_topic
@@ -84,7 +84,7 @@ class Release:
         engine, ticks = self.database.engine, DueTicks(self.tasks, dict.fromkeys(self.queues, lambda: None))
         stores = self.tasks.call_stores(engine)
         names = [name for task in self.tasks.registered.values() for name in (task.name, *task.former_names)]
-        found = Parked(stores).poll(first_due_keys(stores.sql, self.tasks.stores.naming, names))
+        found = Polls(stores).poll(first_due_keys(stores.sql, self.tasks.stores.naming, names))
         ticks.note(found.keys, found.now)
         while ticks.send(engine) < math.inf:
             pass

@@ -9,6 +9,7 @@ from qstore.calls.limits.admission import LimitQueue, admit_if_free
 from qstore.calls.limits.rules import Rule
 from qstore.calls.limits.shared import Starts
 from qstore.calls.parking import Parked
+from qstore.calls.polling import Polls
 from qstore.calls.stored import CallId
 from tests.support import mysql
 from tests.support.situations import disposed
@@ -118,4 +119,4 @@ def test_waiting_calls_do_not_slow_down_limits_steps_and_cancellations():
         mysql.rows(url, f"INSERT INTO qstore_activity_steps {steps}")
         mysql.rows(url, "ANALYZE TABLE qstore_activity_steps, qstore_activity_parked")
         assert reads_of(engine, lambda _: tasks.call_stores(engine).transaction(start_and_end)) < MOST_READS
-        assert reads_of(engine, lambda _: Parked(tasks.call_stores(engine)).poll()) < MOST_READS
+        assert reads_of(engine, lambda _: Polls(tasks.call_stores(engine)).poll()) < MOST_READS

@@ -7,7 +7,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore.calls.dependencies import Dependencies
-from qstore.calls.parking import Parked
+from qstore.calls.polling import Polls
 from qstore.calls.readiness import readiness
 from qstore.tasks.running.waking import wake_due
 from tests.support.application import Note, no_statements, notes_in
@@ -202,11 +202,11 @@ def test_a_second_waker_that_comes_late_does_not_keep_the_row_of_a_woken_call(on
     record.options(after=first).send(app.engine, "second")
     app.tasks.cancel(app.engine, first)
     stores = app.tasks.call_stores(app.engine)
-    found = Parked(stores).poll()
-    assert wake_due(stores, found) == {"default"}
+    found = Polls(stores).poll()
+    assert wake_due(stores, found).queues == {"default"}
 
     with app.sessions.begin() as late:
-        assert wake_due(app.tasks.call_stores(late), found) == set()
+        assert wake_due(app.tasks.call_stores(late), found).queues == set()
         assert app.drain() == 1
 
     assert (app.calls, app.rows_of_waiting()) == (["second"], {})

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from qstore import Limit
-from qstore.calls import parking
+from qstore.calls import polling
 from qstore.calls.parking import Parked
 from qstore.queues.internals import internals
 from qstore.tasks import lock_timeout
@@ -80,14 +80,14 @@ def test_locked_calls_do_not_fill_the_poll_of_dependencies(app):
     record = app.recorder()
     first = record.send(app.engine)
     dependent = record.options(after=[first])
-    dependent.send_many(app.engine, [{}] * parking.BATCH)
+    dependent.send_many(app.engine, [{}] * polling.BATCH)
     locked = [each.id for each in app.queue("default").peek(limit=1000)][1:]
     free = dependent.send(app.engine)
     app.queue("default").delete(first.id)
     parked = Parked(app.tasks.call_stores(app.engine))
     with app.sessions() as session:
         internals(app.tasks.repository(session, "default")).lock(locked)
-        [found] = parked.poll().dependency_ended
+        [found] = polling.Polls(app.tasks.call_stores(app.engine)).poll().dependency_ended
         assert found.id == free.id
         assert not parked.wake([found._replace(id=locked[0])])
         assert parked.is_asleep("default", locked[0])

@@ -10,7 +10,7 @@ from sqlalchemy import MetaData, create_engine, event, func, select
 from sqlalchemy.orm import sessionmaker
 
 import qstore
-from qstore.calls.parking import Parked
+from qstore.calls.polling import Polls
 from qstore.calls.schedules import ticks
 from qstore.calls.schedules.keys import ScheduleId, first_due_keys
 from qstore.calls.schedules.stored import Record, StoredSchedules
@@ -20,6 +20,7 @@ from tests.support.conditions import wait_until
 from tests.support.databases import for_worker
 from tests.support.marks import MYSQL, exhaustive
 from tests.support.processes import children
+from tests.support.reads import work_of
 from tests.tasks.kinds import mysql_in_ci
 from tests.tasks.scheduling import at, new_waker, scheduled, send_ticks, set_clock
 
@@ -42,34 +43,12 @@ def application(engine, **options):
     return SimpleNamespace(engine=engine, metadata=metadata, tasks=tasks, record=record)
 
 
-def handler_reads(connection):
-    """Return how many rows a session on MySQL has read, or has rejected in an index, in any table."""
-    status = "SHOW SESSION STATUS WHERE variable_name REGEXP '^Handler_(read|icp_attempts)'"
-    return sum(int(value) for _, value in connection.exec_driver_sql(status))
-
-
 def work_of_poll(app):
-    """Count the instructions of a poll on SQLite, and the rows that it reads in the localkv on a server."""
     with app.engine.connect() as connection:
         stores = app.tasks.call_stores(connection)
-        parked, query = Parked(stores), first_due_keys(stores.sql, app.tasks.stores.naming, app.tasks.registered)
-        assert len(parked.poll(query).keys) == 1
-        if app.engine.name == "sqlite":
-            steps, driver = [], connection.connection.driver_connection
-            driver.set_progress_handler(lambda: steps.append(1), 1)
-            parked.poll(query)
-            driver.set_progress_handler(None, 1)
-            return len(steps)
-        if app.engine.name == "mysql":
-            before = handler_reads(connection)
-            parked.poll(query)
-            return handler_reads(connection) - before
-        table = f"'{app.tasks.stores.KvEntry.__table__.name}'::regclass"
-        read = f"""SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
-                    WHERE oid = {table} OR oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = {table})"""
-        before = connection.exec_driver_sql(read).scalar()
-        parked.poll(query)
-        return connection.exec_driver_sql(read).scalar() - before
+        query = first_due_keys(stores.sql, app.tasks.stores.naming, app.tasks.registered)
+        assert len(Polls(stores).poll(query).keys) == 1
+        return work_of(connection, lambda: Polls(stores).poll(query))
 
 
 @pytest.mark.parametrize("many", [2000, exhaustive(100_000)])

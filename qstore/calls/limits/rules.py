@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 from qstore.calls.parking import RESUMING
@@ -51,12 +52,11 @@ class Waiter(NamedTuple):
 
 
 class Backlog(NamedTuple):
-    """The calls of one task and queue that wait for one limit key. At least one of them has not been woken."""
+    """Calls of one queue that wait for one limit key."""
 
     parked_key: str
     """The value of `parked.key`: the key of the limit, with the prefix `RESUMING` for calls that resume."""
     queue: str
-    task: str
     woken: int
     """The number of calls that were woken, and have not started yet."""
     woken_ago: float | None
@@ -72,8 +72,30 @@ class Backlog(NamedTuple):
         """The key of the limit, without the prefix `RESUMING`."""
         return self.parked_key.removeprefix(RESUMING)
 
+    @property
+    def resumes(self) -> bool:
+        """Whether these calls wait to resume. A rate limit does not count them."""
+        return self.parked_key.startswith(RESUMING)
+
     def can_wake(self, rule: Rule) -> bool:
         """Whether the limit lets more of these calls run than have been woken."""
-        if self.parked_key.startswith(RESUMING):  # a rate limit does not count these calls
+        if self.resumes:
             return rule.free_slots(self.running) > self.woken
         return rule.room(self.running, self.recent) > self.woken
+
+    def waits_for_rate(self, rule: Rule) -> bool:
+        """Whether the rate limit keeps all of these calls from starting."""
+        if rule.rate is None or self.resumes:
+            return False
+        return self.recent >= rule.rate
+
+    def seconds_until_rate_frees(self, rule: Rule) -> float:
+        """Return when the rate limit can next allow a further start. Infinity if it does not count these calls.
+
+        While the woken calls do not start, for example in a paused queue, the result doubles each time that it passes.
+        """
+        if rule.rate is None or self.resumes:
+            return math.inf
+        if self.rate_frees_in is None:
+            return max(rule.period, self.woken_ago or 0)
+        return self.rate_frees_in

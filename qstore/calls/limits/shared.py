@@ -12,15 +12,14 @@ count it as a start.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import cache
-from typing import Any
 
 from qstore.activity.changes import Change
 from qstore.backends.database.dialect import Dialect
 from qstore.calls.limits.keys import lock_order
-from qstore.calls.limits.rules import Backlog, Rule, Slot
-from qstore.calls.parking import HAS_DEPENDENCIES, RESERVED_FOR, RESUMING, is_asleep
+from qstore.calls.limits.rules import Slot
+from qstore.calls.parking import HAS_DEPENDENCIES, RESUMING
 from qstore.calls.steps.undos import UNDOS
 from qstore.calls.stores import Table, of_calls
 from qstore.queues import states
@@ -67,30 +66,8 @@ def _resuming_sql(sql: Dialect) -> str:
      WHERE {of_calls(sql)} AND name = '{UNDOS.name}' AND (kind = 'cancelling' OR result IS NOT NULL)"""
 
 
-@cache
-def _backlogs_sql(sql: Dialect, rules: str, has_left: str, is_lost: str) -> str:
-    starts_of_key = f"FROM {{starts}} AS s WHERE s.key = w.key AND s.started_at > {sql.now} - r.period"
-    running = f"(SELECT count(*) FROM {{starts}} AS p WHERE has_place = TRUE AND p.key = w.key AND NOT {is_lost})"
-    return f"""
-    WITH rules (kind, prefix, at_once, rate, period) AS ({rules})
-    SELECT w.line, w.queue, w.kind, w.woken, {sql.now} - w.woken_at, {running}, (SELECT count(*) {starts_of_key}),
-           (SELECT min(s.started_at) {starts_of_key}) + r.period - {sql.now}
-      FROM (SELECT p.key AS line, {sql.without_leading("p.key", repr(RESUMING))} AS {sql.key_column}, queue, kind,
-                   sum(CASE WHEN {is_asleep(sql)} THEN 0 WHEN {has_left} THEN 0 ELSE 1 END) AS woken,
-                   max(CASE WHEN NOT {is_asleep(sql)} THEN until END) AS woken_at
-              FROM {{parked}} AS p WHERE reason = 'limit' AND until > {sql.now} - {RESERVED_FOR}
-             GROUP BY p.key, queue, kind HAVING max(until) > {sql.now}) AS w
-      LEFT JOIN rules AS r ON r.kind = w.kind AND {sql.position("w.key", "r.prefix")} = 1
-     WHERE (r.at_once IS NULL OR {running} < r.at_once)
-       AND (r.rate IS NULL OR w.line <> w.key
-            OR (SELECT count(*) {starts_of_key} + {sql.double(":soon")}) < r.rate)"""
-
-
-_RULE_COLUMNS = {"kind": "text", "prefix": "text", "at_once": "bigint", "rate": "bigint", "period": "double precision"}
-
-
 class Starts(Table):
-    """Reads and frees the rows of `starts`, and reads the rows of `parked` whose calls wait for a limit."""
+    """Reads and frees the rows of `starts`."""
 
     name = "starts"
 
@@ -146,19 +123,6 @@ class Starts(Table):
         """Delete the rows that no limit counts any more. The row of a running call stays, because views count it."""
         self._delete_where(f"has_place = FALSE AND kept_until <= {self._sql.now} AND {self._is_lost(if_unknown=True)}")
 
-    def backlogs(self, rules: Mapping[tuple[str, str], Rule], soon: float) -> list[Backlog]:
-        """Return the groups of waiting calls that may soon be able to run, with one statement.
-
-        This skips a key whose concurrency limit is full, or whose rate limit allows no start within `soon` seconds.
-        `rules`: the limits, by the name of a task and the prefix of their keys.
-        """
-        sql = self._sql
-        rules_sql, binds = _as_values(sql, rules)
-        has_left = self._is_absent("p.queue", "p.message_id", "messages")
-        text = _backlogs_sql(sql, rules_sql, has_left, self._is_lost())
-        backlogs = [Backlog(*row) for row in self._read(text, soon=soon, **binds)]
-        return [backlog for backlog in backlogs if backlog.queue in self._stores.names]
-
     def _slots(self, key: str) -> dict[Slot, bool]:
         """Return the occupied slots of a key, each with whether it is lost."""
         query = f"""
@@ -183,17 +147,3 @@ class Starts(Table):
             is_leased = f"SELECT 1 FROM {messages} AS m WHERE m.{key} = p.message_id AND {state} = 'in flight'"
             cases.append(f"WHEN '{name}' THEN ({is_leased}) IS NULL")
         return f"CASE p.queue {' '.join(cases)} ELSE 1 = {if_unknown:d} END"
-
-
-def _as_values(sql: Dialect, rules: Mapping[tuple[str, str], Rule]) -> tuple[str, dict[str, Any]]:
-    """Return a query with `_RULE_COLUMNS`, and its parameters."""
-    if not rules:  # VALUES needs a row
-        rules = {("", ""): Rule(None, None, 0)}
-    rows = []
-    binds = {}
-    for number, ((task, prefix), rule) in enumerate(rules.items()):
-        casts = [sql.typed(f":{column}{number}", type) for column, type in _RULE_COLUMNS.items()]
-        rows.append(", ".join(casts))
-        for column, value in zip(_RULE_COLUMNS, (task, prefix, *rule), strict=True):
-            binds[f"{column}{number}"] = value
-    return sql.values(rows), binds

@@ -55,12 +55,12 @@ class TaskHandler(Handler):
         self.shared_periodic = periodic
         self._plans: dict[Task[..., Any] | None, TaskPlan] = {}
         self.prune = partial(_prune_keys, stores)
-        admission = Admission(self.tasks, stores, waker.hand_over)
+        admission = Admission(self.tasks, stores, waker)
         order = OrderAcrossNames(stores, queue)
         keys = UniqueKeys(stores)
         self.early_waking = waker.early
         self._shared = WorkerQueue(
-            queue, self.tasks, stores, admission, keys, order, waker.early, history, is_async, has_around
+            queue, self.tasks, stores, admission, keys, order, waker, history, is_async, has_around
         )
 
     @override
@@ -86,6 +86,7 @@ class TaskHandler(Handler):
     def wake_for_drain(self, engine: Engine) -> bool:
         """Before a draining worker stops, make the waiting calls due that can run now. Returns whether any were."""
         has_woken_renamed = self._shared.order.wake()
+        self.waker.end_pauses()
         has_woken_parked = self.waker.poll(engine)
         return has_woken_renamed or has_woken_parked
 

@@ -25,7 +25,7 @@ from qstore.calls.ending import end_calls, forget_postponements
 from qstore.calls.steps import Steps
 from qstore.calls.steps.runs import Runs
 from qstore.calls.steps.undos import marker_of
-from qstore.calls.stored import StoredCall
+from qstore.calls.stored import CallId, StoredCall
 from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput
 from qstore.queues.cancelling import PLACEHOLDER
@@ -34,11 +34,11 @@ from qstore.tasks.defining.task import Catalog, Task
 from qstore.tasks.running.admission import Admission
 from qstore.tasks.running.call import DetachedAttempt, RunningCall, current_call
 from qstore.tasks.running.checks import check_latest, check_ready, end_dropped
-from qstore.tasks.running.early_polls import EarlyPolls
 from qstore.tasks.running.in_thread import run_in_thread
 from qstore.tasks.running.postponing import STORE_ERRORS, before_task, leave_to_others
 from qstore.tasks.running.renamed import OrderAcrossNames
 from qstore.tasks.running.unique_keys import UniqueKeys
+from qstore.tasks.running.waking import Waker
 from qstore.tasks.steps.interruptions import Park
 from qstore.tasks.steps.verdict import Verdict
 from qstore.worker import MessageOptions, Reject
@@ -66,7 +66,7 @@ class WorkerQueue(NamedTuple):
     admission: Admission
     keys: UniqueKeys
     order: OrderAcrossNames
-    early_polls: EarlyPolls
+    waker: Waker
     history: float | None
     """Seconds for which successes are kept: the worker's option `history`."""
     is_async: bool
@@ -252,13 +252,12 @@ class CallJob(Job):
     def end(self, stored: Outcome | None, runtime: Runtime) -> None:
         """Wake the calls that may now run, free the run, which refers to this job, and call `on_failure` if needed.
 
-        `stored` is the outcome that the worker has stored, if any. An early poll looks for parked calls to wake, ahead
-        of the regular poll.
+        `stored` is the outcome that the worker has stored, if any.
         """
         if stored is None or stored.kind in ("succeeded", "dead", "dropped"):
-            self._queue.early_polls.request(self._queue.name)
-        elif isinstance(stored.error, Park) and stored.error.has_dependencies:  # they can have ended meanwhile
-            self._queue.early_polls.request(self._queue.name, has_dependencies=True)
+            self.note_removed()
+        elif isinstance(stored.error, Park) and stored.error.dependency is not None:
+            self._queue.waker.note_dependent(self._queue.name, stored.error.dependency)
         elif isinstance(stored.error, Park) and stored.error.is_for_limit:
             self._wake_after_parking()
         call = self._call
@@ -278,6 +277,11 @@ class CallJob(Job):
             message = call.message
         report = partial(self._on_failure, runtime, message, stored.error, is_dead=stored.kind == "dead")
         runtime.run_in(context, report)
+
+    @override
+    def note_removed(self) -> None:
+        """Look for the calls that wait for this one, ahead of the regular poll."""
+        self._queue.waker.note_ended(CallId(self._queue.name, self.message.id))
 
     def _wake_after_parking(self) -> None:
         """After this call was parked for a limit, wake the calls of its limits: a slot can have become free since."""

@@ -3,6 +3,9 @@
 A *parked* call is a delayed message that waits for a limit, a signal or other calls. To *wake* it is to end its delay.
 A *poll* looks for such calls, and also for due *ticks*: the times at which a schedule sends a call. A *sweep* is the
 less frequent clean-up.
+
+A *scan* reads all calls that wait for one kind of event. While a scan is quick, each poll runs it. A slow scan pauses,
+and the polls then read only the calls that can have changed: see `candidates.py` and `limit_waking.py`.
 """
 
 from __future__ import annotations
@@ -16,22 +19,20 @@ from functools import partial
 from sqlalchemy import Engine
 
 from qstore.backends.database.lock_waits import is_lock_timeout
-from qstore.calls.dependencies import Dependencies, wake_lost
-from qstore.calls.limits.admission import LimitQueue
-from qstore.calls.limits.keys import lock_order
-from qstore.calls.limits.locks import LimitLocks, despite_locked_limit
-from qstore.calls.limits.rules import Backlog
-from qstore.calls.limits.shared import Starts
-from qstore.calls.parking import BATCH, Parked, PollResult
+from qstore.calls.dependencies import Advanced, Dependencies
+from qstore.calls.parking import wake_in_batches
+from qstore.calls.polling import BATCH, KeyQuery, PollResult, Polls
 from qstore.calls.schedules.keys import first_due_keys
-from qstore.calls.steps import Steps
-from qstore.calls.steps.signals import Signals, deliver_stored
+from qstore.calls.steps.signals import deliver_stored
 from qstore.calls.stored import CallId
 from qstore.calls.stores import CallStores, by_queue, in_batches
 from qstore.errors import StoreBusy
-from qstore.queues.internals import internals
 from qstore.tasks.defining.task import Catalog
+from qstore.tasks.running.candidates import CandidateLog
 from qstore.tasks.running.early_polls import EarlyPolls
+from qstore.tasks.running.limit_waking import LimitWaker
+from qstore.tasks.running.scans import LONGEST_PAUSE, Scan
+from qstore.tasks.running.sweeping import delete_orphans, repair
 from qstore.tasks.schedules.at_run_time import DueTicks
 from qstore.tasks.schedules.in_code import forget_removed
 
@@ -45,7 +46,10 @@ SHORTEST_PAUSE = 0.01
 """The fewest seconds between two polls."""
 
 SWEEP_INTERVAL = 20.0
-"""Seconds between two sweeps."""
+"""Seconds between two sweeps while they are quick."""
+
+LONGEST_ORPHAN_PAUSE = 3600.0
+"""The most seconds between two searches for the rows of calls that no longer exist."""
 
 FORGET_INTERVAL = 3600.0
 """Seconds between two checks for stored schedules that the code no longer defines."""
@@ -66,6 +70,14 @@ class Waker:
         """For each queue, a function that ends the wait of its claim, so that a woken call starts at once."""
         self.takes_next_call: dict[str, Callable[[], bool]] = {}
         """For each queue, a function that tells whether a free thread of this worker is waiting for a call."""
+        self.limits = LimitWaker(tasks, self.hand_over)
+        self._candidates = CandidateLog()
+        self._dependent_scan = Scan()
+        self._signal_scan = Scan()
+        self._repair_scan = Scan(samples=1, longest_pause=LONGEST_PAUSE - SWEEP_INTERVAL)
+        self._orphan_scan = Scan(samples=1, longest_pause=LONGEST_ORPHAN_PAUSE)
+        self._workers: set[str] | None = None
+        """The ids of the running workers, as they were last read."""
         self._stores_by_engine: dict[Engine, CallStores] = {}
         """The stores on the engine of the latest poll, so that a poll need not create repositories."""
         self._ticks = DueTicks(tasks, self.on_woken)
@@ -86,10 +98,15 @@ class Waker:
         return bool(self._ticks.failing)
 
     def __call__(self, engine: Engine) -> float:
-        """Poll once, and send a batch of ticks. Returns the seconds until the next poll."""
+        """Poll or run the timers of rate limits, and send a batch of ticks. Returns the seconds until the next call."""
+        next_poll_at = min(self._next_poll_at, self.early.due_at())
+        is_for_timer = self.limits.next_timer <= time.monotonic() < next_poll_at
         try:
             with _collecting_lock_timeout([]):
-                self.poll(engine)
+                if is_for_timer:
+                    self.notify(self.limits.run_timers(self._stores_on(engine)))
+                else:
+                    self.poll(engine)
             next_batch_at = self._ticks.send(engine)
             clock = self._tasks.clock or time.monotonic
             now = clock()
@@ -98,7 +115,7 @@ class Waker:
                 self._forgot_schedules_at = now
         except StoreBusy:
             return PAUSE
-        return min(self._next_poll_at, next_batch_at) - time.monotonic()
+        return min(self._next_poll_at, self.limits.next_timer, next_batch_at) - time.monotonic()
 
     def poll(self, engine: Engine) -> bool:
         """Wake the parked calls that can go on. Returns whether any was woken, or more are left to check."""
@@ -107,22 +124,28 @@ class Waker:
         self._next_poll_at = now + IDLE_PAUSE
         self.early.begin_poll()
         if not stores.activity.has_calls():
+            self.limits.forget()
             return False
-        names = (name for task in tuple(self._tasks.registered.values()) for name in (task.name, *task.former_names))
-        found = Parked(stores).poll(first_due_keys(stores.sql, self._tasks.stores.naming, names))
+        found = self._find(stores)
         self._ticks.note(found.keys, found.now)
         has_more = len(found.dependency_ended) >= BATCH
+        if has_more:
+            self._dependent_scan.make_due()
         if found.has_rows:
             self._next_poll_at = now + (SHORTEST_PAUSE if has_more else PAUSE)
+        if not found.has_limits:
+            self.limits.forget()
         woken = set[str]()
         timeouts = list[StoreBusy]()
         with _collecting_lock_timeout(timeouts):
-            woken |= wake_due(stores, found)
+            woken |= self._wake_found(stores, found)
+        self.early.end_poll(now, has_dependencies=found.has_dependencies, has_advanced=bool(found.dependency_ended))
         if found.has_limits:
             with _collecting_lock_timeout(timeouts):
                 woken |= self._wake_limits(stores)
-        self.notify(woken)
-        self.early.end_poll(now, has_dependencies=found.has_dependencies, has_advanced=bool(found.dependency_ended))
+        if found.has_signal_waits and self._signal_scan.is_due:
+            with _collecting_lock_timeout(timeouts):
+                woken |= self._wake_missed_signals(stores)
         if now >= self._swept_at + SWEEP_INTERVAL:
             self._swept_at = now
             woken_by_sweep = self.sweep(stores, has_rows=found.has_rows)
@@ -130,6 +153,21 @@ class Waker:
         if timeouts:
             raise timeouts.pop()
         return bool(woken) or has_more
+
+    def end_pauses(self) -> None:
+        """Let the next poll run all scans that wake calls."""
+        for scan in (self._dependent_scan, self._signal_scan, self.limits.scan, self._repair_scan):
+            scan.make_due()
+
+    def note_ended(self, call: CallId) -> None:
+        """Look for the dependents of a call that has left its queue, or may have. Any thread can call this."""
+        self._candidates.note_ended(call)
+        self.early.request(call.queue)
+
+    def note_dependent(self, queue: str, dependency: CallId) -> None:
+        """Check a call that was parked in a queue, because its dependency can have ended during the parking."""
+        self._candidates.note_ended(dependency)
+        self.early.request(queue, has_dependencies=True)
 
     def notify(self, queues: set[str]) -> None:
         """Let this worker claim the calls that were woken. Other workers notice them a little later."""
@@ -151,16 +189,14 @@ class Waker:
         return for_others
 
     def sweep(self, stores: CallStores, *, has_rows: bool) -> set[str]:
-        """Repair what a crash or another program has left, and delete old rows. Returns the queues of woken calls."""
-        unblocked = set[str]()
-        if has_rows:
-            _delete_leftovers(stores)
-            # On a server, a redrive does not see a call that is parked before the redrive commits.
-            for name in stores.names:
-                has_unblocked = internals(stores.queue(name)).unblock_groups()
-                if has_unblocked:
-                    unblocked.add(name)
-        woken = wake_lost(stores) | unblocked
+        """Run the parts of a sweep that do not pause now. Returns the queues of woken calls."""
+        if has_rows and self._orphan_scan.is_due:
+            with self._orphan_scan.timed():
+                delete_orphans(stores)
+        if not self._repair_scan.is_due:
+            return set()
+        with self._repair_scan.timed():
+            woken = repair(stores, has_rows=has_rows)
         self.notify(woken)
         return woken
 
@@ -169,100 +205,79 @@ class Waker:
             self._stores_by_engine = {engine: self._tasks.call_stores(engine)}
         return self._stores_by_engine[engine]
 
+    def _find(self, stores: CallStores) -> PollResult:
+        """Run the statement of a poll. It checks all dependents, or only the candidates while that scan pauses."""
+        if not (self._dependent_scan.is_due and self.limits.scan.is_due):
+            self._read_changes(stores)
+        due_ticks = self._due_ticks_query(stores)
+        with self._candidates.taken() as candidates:
+            if not self._dependent_scan.is_due:
+                return Polls(stores).poll(due_ticks, candidates)
+            with self._dependent_scan.timed():
+                return Polls(stores).poll(due_ticks)
+
+    def _due_ticks_query(self, stores: CallStores) -> KeyQuery | None:
+        names = (name for task in tuple(self._tasks.registered.values()) for name in (task.name, *task.former_names))
+        return first_due_keys(stores.sql, self._tasks.stores.naming, names)
+
+    def _read_changes(self, stores: CallStores) -> None:
+        """Find out what other processes have done. The first time, and after a worker has stopped, only a scan can.
+
+        A worker that stops no longer watches its limits, and does not look for the dependents of its last calls.
+        """
+        changes = Polls(stores).changes()
+        self._candidates.note_changes(changes)
+        if self._workers is None or self._workers - changes.workers:
+            self._dependent_scan.make_due()
+            self.limits.scan.make_due()
+        self._workers = changes.workers
+
+    def _wake_found(self, stores: CallStores, found: PollResult) -> set[str]:
+        """Wake the calls that a poll has found. Returns their queues."""
+        try:
+            advanced = wake_due(stores, found)
+        except BaseException:
+            self._dependent_scan.make_due()  # the next poll would not have these dependents among its candidates
+            raise
+        self.notify(advanced.queues)
+        for dependency in advanced.polled:
+            self._candidates.note_ended(dependency)
+        return advanced.queues
+
     def _wake_limits(self, stores: CallStores) -> set[str]:
-        """Wake the calls whose limits allow another start, or no longer exist. Returns their queues."""
-        rules = {
-            (name, limit.prefix): limit.rule
-            for task in tuple(self._tasks.registered.values())
-            for limit in task.task_limits
-            for name in (task.name, *task.former_names)
-        }
-        due = dict[str, LimitQueue]()
-        outdated = set[str]()
-        for backlog in Starts(stores).backlogs(rules, PAUSE):
-            task = self._tasks.lookup(backlog.task)
-            if task is None:
-                continue
-            limit = next((limit for limit in task.task_limits if backlog.key.startswith(limit.prefix)), None)
-            if limit is None:
-                outdated.add(backlog.parked_key)  # a deployment has changed or removed the limit
-                continue
-            if backlog.can_wake(limit.rule):
-                due[backlog.key] = LimitQueue(backlog.key, limit.rule)
-            if limit.rule.rate is not None:
-                self._poll_when_rate_frees(backlog, limit.rule.period)
-        woken = set[str]()
-        for key in sorted(due, key=lock_order):
-            calls = self._wake_key(stores, due[key])
-            woken |= {call.queue for call in calls}
-        without_limit = [call for key in outdated for call in Parked(stores).asleep("limit", key)]
-        woken |= _wake(stores, without_limit)
+        woken = self.limits.poll(stores)
+        self.notify(woken)
         return woken
 
-    def _wake_key(self, stores: CallStores, limit_queue: LimitQueue) -> list[CallId]:
-        """Wake the calls that one key of a limit lets run. First free the slots of calls that have lost their lease."""
-        if limit_queue.rule.at_once is not None:
-            return despite_locked_limit(stores.transaction, limit_queue.free_lost_and_wake)
-        calls = despite_locked_limit(limit_queue.wake, stores)  # a rate has no slots, and so needs no transaction
-        for queue in self.hand_over(calls):
-            internals(stores.queue(queue)).notify_workers()
-        return calls
-
-    def _poll_when_rate_frees(self, backlog: Backlog, period: float) -> None:
-        """Schedule the next poll for the time at which a rate limit allows another start.
-
-        While the woken calls do not start, for example in a paused queue, the pause doubles with each poll.
-        """
-        seconds = backlog.rate_frees_in
-        if seconds is None:
-            seconds = max(period, backlog.woken_ago or 0)
-        self._next_poll_at = min(self._next_poll_at, time.monotonic() + max(seconds, SHORTEST_PAUSE))
+    def _wake_missed_signals(self, stores: CallStores) -> set[str]:
+        with self._signal_scan.timed():
+            names = Polls(stores).missed_signals()
+        woken = deliver_signals(stores, names)
+        self.notify(woken)
+        return woken
 
 
-def wake_due(stores: CallStores, found: PollResult) -> set[str]:
-    """Wake the calls that have their signal, or whose dependencies have ended. Returns their queues."""
-    woken = _wake(stores, found.signalled.get("", []))
-    for name in filter(None, found.signalled):
-        woken |= stores.transaction(partial(deliver_stored, name=name))
+def wake_due(stores: CallStores, found: PollResult) -> Advanced:
+    """Wake the calls that have the value of their signal, or whose dependencies have ended."""
+    queues = wake_in_batches(stores, found.signalled)
+    polled = []
     for calls in in_batches(found.dependency_ended, 50):
-        woken |= stores.transaction(partial(_advance, calls=calls))
-    return woken
+        advanced = stores.transaction(partial(_advance, calls=calls))
+        queues |= advanced.queues
+        polled += advanced.polled
+    return Advanced(queues, polled)
 
 
-def _wake(stores: CallStores, calls: Sequence[CallId]) -> set[str]:
-    """Wake parked calls, with one transaction for each batch. Returns their queues."""
-
-    def wake(stores: CallStores, batch: Sequence[CallId]) -> set[str]:
-        return Parked(stores).wake(batch)
-
+def deliver_signals(stores: CallStores, names: Sequence[str]) -> set[str]:
+    """Deliver stored signals, each in a transaction. Returns the queues of the woken calls."""
     woken = set[str]()
-    for batch in in_batches(calls, 1000):
-        woken |= stores.transaction(partial(wake, batch=batch))
+    for name in names:
+        woken |= stores.transaction(partial(deliver_stored, name=name))
     return woken
 
 
-def _advance(stores: CallStores, calls: Sequence[CallId]) -> set[str]:
+def _advance(stores: CallStores, calls: Sequence[CallId]) -> Advanced:
     return Dependencies(stores).advance(calls)
-
-
-def _delete_leftovers(stores: CallStores) -> None:
-    """Delete the rows of calls that no longer exist, lost slots, and old starts and signals."""
-    for table in (Parked(stores), Steps(stores)):
-        for queue, orphans in by_queue(table.orphans()).items():
-            for ids in in_batches(orphans, 1000):
-                table.delete(queue, ids)
-    starts = Starts(stores)
-    for key in starts.keys_with_lost_slots():
-        despite_locked_limit(stores.transaction, partial(_free_lost, key=key))
-    starts.delete_old()
-    Signals(stores).delete_old()
-
-
-def _free_lost(stores: CallStores, key: str) -> None:
-    """Free the slots of a limit's key whose calls have lost their leases, unless the key stays locked."""
-    has_lock = LimitLocks(stores).take(key)
-    if has_lock:
-        Starts(stores).free_lost(key)
 
 
 @contextmanager

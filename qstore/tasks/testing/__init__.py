@@ -17,7 +17,8 @@ from qstore.backends.binds import CallerTransaction, write_for
 from qstore.backends.commit_writes import has_pending, write_pending
 from qstore.backends.forgotten_commits import expect_no_commit
 from qstore.calls.ending import STORED_FOR, free_unique_keys
-from qstore.calls.parking import BATCH, Parked
+from qstore.calls.parking import Parked
+from qstore.calls.polling import BATCH, Polls
 from qstore.calls.steps import Steps
 from qstore.calls.steps.undos import marker_of
 from qstore.calls.stored import CallId, StoredCall
@@ -32,7 +33,7 @@ from qstore.repository.connections import awaiting
 from qstore.tasks.defining.task import Catalog
 from qstore.tasks.running.call import DetachedAttempt, RunningCall
 from qstore.tasks.running.checks import check_ready, end_dropped
-from qstore.tasks.running.waking import wake_due
+from qstore.tasks.running.waking import deliver_signals, wake_due
 from qstore.tasks.steps.interruptions import Park, Replay
 from qstore.tasks.testing.savepoints import Savepoints, in_each_app_context, in_place_of_zope
 from qstore.transport import Lease
@@ -161,8 +162,10 @@ def _woken(stores: CallStores, parked: dict[tuple[str, object], list[_Entry]]) -
     """Wake calls as a worker does. Removes the calls that are no longer parked from `parked`, and returns them."""
     has_more = bool(parked)
     while has_more:
-        found = Parked(stores).poll()
+        found = Polls(stores).poll()
         wake_due(stores, found)
+        if found.has_signal_waits:
+            deliver_signals(stores, Polls(stores).missed_signals())
         has_more = len(found.dependency_ended) >= BATCH
     woken = deque[_Entry]()
     for group, entries in list(parked.items()):

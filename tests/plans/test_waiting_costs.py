@@ -1,0 +1,131 @@
+"""Apart from the scans, a poll and a call read as many rows beside 10,000 waiting calls as beside 100."""
+
+import math
+from functools import partial
+
+import pytest
+from sqlalchemy import MetaData
+
+import qstore
+from qstore.calls.parking import Parked, ParkedCall
+from qstore.repository.connections import awaiting
+from qstore.tasks.running import candidates, scans
+from qstore.tasks.running.admission import Admission
+from qstore.tasks.running.waking import Waker
+from qstore.tasks.steps.interruptions import Park
+from tests.support.databases import empty_database, for_worker
+from tests.support.marks import MYSQL, POSTGRESQL
+from tests.support.reads import work_of
+
+pytestmark = pytest.mark.slow
+
+DAY = 86400
+FEW = 100
+MANY = 10_000
+REPEATS = 12
+"""psycopg prepares a statement at its fifth run, and PostgreSQL can choose a generic plan after five more."""
+
+
+class Application:
+    """Has calls that wait in each way. Its worker's parts run on one connection, whose reads can be counted."""
+
+    def __init__(self, engine):
+        self.engine = engine
+        self.metadata = MetaData()
+        self.tasks = qstore.Tasks(self.metadata)
+        self.waiting = self.tasks.task(name="waiting", limit=qstore.Limit(rate=1, period=DAY, at_once=1))(nothing)
+        self.other = self.tasks.task(name="other", limit=qstore.Limit(rate=1000, period=DAY, at_once=1))(nothing)
+        self.metadata.create_all(engine)
+        self.dependency = self.other.options(delay=DAY).send(engine)
+        self.waiting.send_many(engine, [{}, {}])
+        with engine.begin() as connection:
+            self.start(connection, self.waiting)  # it keeps running, and uses up the rate
+            self.park(connection, self.waiting)
+
+    def add_waiting_calls(self, kind, count):
+        ids = [sent.id for sent in self.waiting.options(delay=DAY).send_many(self.engine, [{}] * count)]
+        stores = self.tasks.call_stores(self.engine)
+        [call] = stores.calls("default", ids[:1])
+        [limit] = self.tasks.limit_queues_of(call)
+        polled = self.dependency.id
+        reasons = {
+            "limit": limit.reason("waiting", resumes=False),
+            "signal": ParkedCall("waiting", "signal", "paid", ""),
+            "after": ParkedCall("waiting", "after", "default", "", polled, f'{{"default": [{polled}]}}'),
+        }
+        Parked(stores).park("default", ids, reasons[kind], DAY)
+        if self.engine.name != "sqlite":
+            analyze = "ANALYZE" if self.engine.name == "postgresql" else "ANALYZE TABLE"
+            with self.engine.begin() as connection:
+                connection.exec_driver_sql(f"{analyze} {', '.join(self.metadata.tables)}")
+
+    def start(self, connection, task):
+        """Claim and admit the next call. Returns its message, and the function that frees its slot."""
+        stores = self.tasks.call_stores(connection)
+        [message] = self.tasks.stores.localqueue(connection, name="default").receive(visibility_timeout=600)
+        [call] = stores.calls("default", [message.id])
+        self.claimed = message
+        admission = Admission(self.tasks, stores, Waker(self.tasks))
+        return message, admission.enter(task, call, math.inf, lambda write: write(awaiting))
+
+    def park(self, connection, task):
+        """Claim the next call, and park it under its limit."""
+        with pytest.raises(Park) as parking:
+            self.start(connection, task)
+        self.tasks.repository(connection, "default").give_back(self.claimed, parking.value.delay)
+        parking.value.write(awaiting)
+
+    def run_two_calls(self, connection):
+        """Under another limit, let one call start at once, and one after it was parked and woken."""
+        queue = self.tasks.repository(connection, "default")
+        self.other.send_many(connection, [{}, {}])
+        first, free_slot = self.start(connection, self.other)
+        self.park(connection, self.other)
+        queue.ack(first)
+        free_slot()
+        second, free_slot = self.start(connection, self.other)
+        queue.ack(second)
+        free_slot()
+        self.tasks.signal(connection, f"shipped:{second.id}")
+
+    def work_of_calls(self):
+        return self._last_of_repeats(self.run_two_calls)
+
+    def work_of_poll(self):
+        """The worker watches the key of the waiting calls, and that of another limit, which has no waiter."""
+        waker = Waker(self.tasks)
+        stores = self.tasks.call_stores(self.engine)
+        calls = stores.calls("default", [self.dependency.id, self.dependency.id + 1])
+        limits = [limit for call in calls for limit in self.tasks.limit_queues_of(call)]
+
+        def poll(connection):
+            waker.limits.note_parked(limits)
+            waker.poll(connection)
+
+        return self._last_of_repeats(poll)
+
+    def _last_of_repeats(self, action):
+        with self.engine.connect() as connection:  # its rollback leaves the tables as they were
+            for _ in range(REPEATS):
+                action(connection)
+            return work_of(connection, partial(action, connection))
+
+
+def nothing() -> None: ...
+
+
+@pytest.mark.parametrize("kind", ["limit", "signal", "after"])
+@pytest.mark.parametrize("database", ["sqlite", POSTGRESQL, MYSQL])
+def test_a_poll_and_a_call_read_no_more_beside_many_waiting_calls(tmp_path, monkeypatch, database, kind):
+    monkeypatch.setattr(scans, "QUICK", -math.inf)  # each scan pauses after its first run
+    monkeypatch.setattr(candidates, "RECENT", 0)
+    with empty_database(database, tmp_path / "app.sqlite") as engine:
+        app = Application(for_worker(engine))
+        app.add_waiting_calls(kind, FEW)
+        poll_beside_few = app.work_of_poll()
+        calls_beside_few = app.work_of_calls()
+
+        app.add_waiting_calls(kind, MANY - FEW)
+
+        assert 0 < app.work_of_poll() <= 1.2 * poll_beside_few
+        assert 0 < app.work_of_calls() <= 1.2 * calls_beside_few
