@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -24,6 +25,8 @@ class Proxy:
     def __init__(self, server: URL, listening: socket.socket, url: URL) -> None:
         self.url = url
         self.trips = 0
+        self.delay = 0.0
+        """Seconds for which each request of a client is held, as if the server were on another host."""
         self.dropped: dict[socket.socket, bytes] = {}
         """What the clients have sent on each silent connection."""
         self._server = server
@@ -80,6 +83,8 @@ class Proxy:
             server.shutdown(socket.SHUT_WR)
 
     def _forward(self, said: bytes, server: socket.socket) -> None:
+        if self.delay:
+            time.sleep(self.delay)
         server.sendall(said)
 
     def _to_client(self, server: socket.socket, client: socket.socket) -> None:
