@@ -73,7 +73,7 @@ class MessageProcessor:
         self.history = history
         self.cancellations = Cancellations(runtime, consumer, history.activity, write_lock)
         consumer.check_cancelled = self.cancellations.check
-        self._settling = Settling(runtime, consumer, report, history)
+        self._settling = Settling(runtime, consumer, report, history, write_lock.gaps)
         self.leases = Leases(settings, runtime, consumer, write_lock, self._settling)
         self.acks = Acks(runtime, consumer, write_lock, history, self._settling)
         self.long_locks = LongLocks(runtime, consumer, self.cancellations, report, Executor(runtime, on_error))
@@ -81,7 +81,7 @@ class MessageProcessor:
         sessions = None
         if settings.session is not None:
             sessions = Sessions(settings, runtime, write_lock, SessionLease(consumer, self.leases, history))
-        self._stages = Stages(settings, runtime, self.leases, self.acks, sessions)
+        self._stages = Stages(settings, runtime, self.leases, self.acks, sessions, write_lock.gaps)
         self._reports_at_once = report.has_listener and not settings.handler.can_report_later
         """Whether `on_event` must get each success before the thread's next handler starts."""
         self.usual_duration = 1.0
@@ -146,7 +146,8 @@ class MessageProcessor:
         self.serial_writes.end(deliveries)
         started = [delivery for delivery in deliveries if delivery.started is not None]
         if started:
-            mean = (time.monotonic() - began) / len(started)
+            paused_for = sum([delivery.paused_for for delivery in started])
+            mean = (time.monotonic() - began - paused_for) / len(started)
             # The estimate rises at once after slow handlers, and falls only gradually after quick ones.
             excess = max(0, self.usual_duration - mean)
             self.usual_duration = mean + excess * DECAY ** len(started)

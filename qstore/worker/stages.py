@@ -13,6 +13,7 @@ from qstore.worker.runtime import Runtime, entered
 from qstore.worker.sessions.attempt import AttemptSession, Sessions
 from qstore.worker.settings import Settings
 from qstore.worker.store.acks import Acks
+from qstore.worker.store.gaps import Gaps
 from qstore.worker.store.leases import Leases
 
 
@@ -20,13 +21,14 @@ class Stages:
     """Runs jobs, which skip the stages that they do not need. `MessageProcessor` turns an exception into an outcome."""
 
     def __init__(
-        self, settings: Settings, runtime: Runtime, leases: Leases, acks: Acks, sessions: Sessions | None
+        self, settings: Settings, runtime: Runtime, leases: Leases, acks: Acks, sessions: Sessions | None, gaps: Gaps
     ) -> None:
         self._around = settings.around
         self._runtime = runtime
         self._leases = leases
         self._acks = acks
         self._sessions = sessions
+        self._gaps = gaps
         self._admitted: set[Delivery] = set()
         """The deliveries from the start of their job's `admit` to the end of its `release`."""
         self._releasing: set[Delivery] = set()
@@ -77,7 +79,8 @@ class Stages:
     def _release(self, delivery: Delivery) -> None:
         self._releasing.add(delivery)
         try:
-            delivery.job.release()
+            with self._gaps.counting():
+                delivery.job.release()
         finally:
             self._admitted.discard(delivery)
             self._releasing.discard(delivery)

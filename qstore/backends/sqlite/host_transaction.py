@@ -23,6 +23,7 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 
 from qstore.backends.database.cancellation import raise_if_cancelled
 from qstore.backends.database.errors import display_name, is_busy
+from qstore.backends.database.lock_waits import polls_for_write_lock
 from qstore.backends.database.watcher import threads_are_greenlets
 from qstore.backends.sqlite.aiosqlite_calls import call_in_thread
 from qstore.backends.sqlite.write_lock import WriteLock
@@ -58,6 +59,9 @@ def take_write_lock(connection: Connection) -> None:
         _poll_for_write_lock(connection, statement)
         return
     file: Any = connection.engine.get_execution_options().get("qstore_file")
+    if file is None and polls_for_write_lock.get() and connection.dialect.driver == "pysqlite":
+        _poll_for_write_lock(connection, statement)
+        return
     if file is None or file.writer is None or statement == TAKE_WRITE_LOCK:
         try:
             connection.exec_driver_sql(statement)
@@ -330,6 +334,11 @@ def _begin_below_savepoints(connection: Connection) -> None:
             f"{display_name(connection.engine)}: another connection has written since the savepoint began, so what it"
             " has read may be outdated. Nothing was written. Roll back, and repeat the transaction"
         )
+
+
+def may_have_write_lock(connection: Connection) -> bool:
+    """Whether a transaction has written, or has begun with BEGIN IMMEDIATE. True if the driver does not tell."""
+    return is_in_transaction(connection) and _has_written(connection)
 
 
 def _data_version(connection: Connection) -> object:
