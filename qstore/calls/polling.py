@@ -18,6 +18,7 @@ from qstore.calls.ending import STORED_FOR
 from qstore.calls.parking import HAS_DEPENDENCIES, WAIT_START, WAITS_FOR_DEAD, by_reason, is_asleep, is_old_signal
 from qstore.calls.stored import CallId
 from qstore.calls.stores import Table
+from qstore.common.validation import HIGHEST_INTEGER
 
 BATCH = 200
 """A poll that returns this many dependents can have left out others."""
@@ -100,16 +101,16 @@ def _flags_sql(sql: Dialect) -> str:
     """Return the parts of a poll that say what the calls wait for. Each part has one row at most."""
     nothing = f"{sql.text('NULL')}, {sql.bigint('NULL')} {sql.no_table}"
 
-    def any_waits(reason: str) -> str:
+    def any_waits(reason: str, order: str = "p.key") -> str:
         # For EXISTS, PostgreSQL could read all rows of the other reasons. With the order, it enters the index.
-        return f"(SELECT 1 FROM {by_reason(sql)} WHERE {reason} AND {is_asleep(sql)} ORDER BY reason, p.key LIMIT 1)"
+        return f"(SELECT 1 FROM {by_reason(sql)} WHERE {reason} AND {is_asleep(sql)} ORDER BY {order} LIMIT 1)"
 
     return f"""
     SELECT 'limit', {nothing} WHERE {any_waits("reason = 'limit'")} IS NOT NULL
     UNION ALL
     SELECT 'signal', {nothing} WHERE {any_waits("reason = 'signal' AND p.key > ''")} IS NOT NULL
     UNION ALL
-    SELECT 'dependency', {nothing} WHERE {any_waits(HAS_DEPENDENCIES)} IS NOT NULL
+    SELECT 'dependency', {nothing} WHERE {any_waits(HAS_DEPENDENCIES, "reason")} IS NOT NULL
     UNION ALL
     SELECT 'rows', {nothing}
      WHERE EXISTS (SELECT 1 FROM {{parked}}) OR EXISTS (SELECT 1 FROM {{steps}}) OR EXISTS (SELECT 1 FROM {{starts}})
@@ -186,7 +187,7 @@ class Polls(Table):
                  ORDER BY p.key, queue, message_id LIMIT {MOST_SIGNALLED}) AS s
          WHERE {is_asleep(sql)} AND {self._is_known}"""
 
-    def _dependents_sql(self, condition: str, order: str = "") -> str:
+    def _dependents_sql(self, condition: str, *, rows: str = "{parked}", order: str = "") -> str:
         """Return the query for the dependents that meet a condition, and whose polled dependency has ended.
 
         It leaves out a dependent that another transaction has locked, because such calls would fill each batch.
@@ -196,7 +197,7 @@ class Polls(Table):
         locks = " ".join(f"WHEN '{name}' THEN {self._gets_lock(name, 'p.message_id')}" for name in self._stores.names)
         return f"""
         SELECT * FROM (
-          SELECT 'ended', queue, message_id FROM {{parked}} AS p
+          SELECT 'ended', queue, message_id FROM {rows} AS p
            WHERE {condition} AND {is_asleep(self._sql)}
              AND CASE WHEN {has_left} AND (NOT {WAITS_FOR_DEAD} OR {is_not_dead}) THEN CASE p.queue {locks} END END
            {order} LIMIT {BATCH}) AS a"""
@@ -207,7 +208,7 @@ class Polls(Table):
             is_new = f"queue = '{name}' AND message_id {self._in_range('new', number)}"
             # CASE keeps the planner from choosing the index on `reason`.
             is_dependent = f"CASE WHEN {HAS_DEPENDENCIES} THEN 1 = 1 END"
-            parts.append(self._dependents_sql(f"{is_new} AND {is_dependent}", "ORDER BY message_id"))
+            parts.append(self._dependents_sql(f"{is_new} AND {is_dependent}", order="ORDER BY message_id"))
         return " UNION ALL ".join(parts)
 
     def _dependents_of_ended_sql(self) -> str:
@@ -215,7 +216,11 @@ class Polls(Table):
             f"p.key = '{name}' AND witness {self._in_range('ended', number)}"
             for number, name in enumerate(self._stores.names)
         )
-        return self._dependents_sql(f"{HAS_DEPENDENCIES} AND ({has_ended})")
+        # Without LIMIT, PostgreSQL would expect to look up the dependency of each row, and so compile the statement.
+        rows = f"""(
+            SELECT queue, message_id, reason, p.key, witness, until FROM {{parked}} AS p
+             WHERE {HAS_DEPENDENCIES} AND ({has_ended}) LIMIT {HIGHEST_INTEGER})"""
+        return self._dependents_sql("1 = 1", rows=rows)
 
     def _in_range(self, label: str, number: int) -> str:
         sql = self._sql

@@ -4,10 +4,11 @@ import math
 from functools import partial
 
 import pytest
-from sqlalchemy import MetaData
+from sqlalchemy import MetaData, event
 
 import qstore
 from qstore.calls.parking import Parked, ParkedCall
+from qstore.calls.polling import Candidates, IdRange, Polls
 from qstore.repository.connections import awaiting
 from qstore.tasks.running import candidates, scans
 from qstore.tasks.running.admission import Admission
@@ -129,3 +130,24 @@ def test_a_poll_and_a_call_read_no_more_beside_many_waiting_calls(tmp_path, monk
 
         assert 0 < app.work_of_poll() <= 1.2 * poll_beside_few
         assert 0 < app.work_of_calls() <= 1.2 * calls_beside_few
+
+
+@pytest.mark.postgresql
+def test_postgresql_would_not_compile_the_search_for_the_dependents_of_an_ended_call(tmp_path):
+    """Compiling would take far longer than the search."""
+    jit_above_cost = 100_000
+    costs = []
+
+    def explain(_connection, cursor, statement, parameters, *_):
+        if "'ended'" in statement:
+            [[explained]] = cursor.connection.execute(f"EXPLAIN (FORMAT JSON) {statement}", parameters).fetchone()
+            costs.append(explained["Plan"]["Total Cost"])
+
+    with empty_database("postgresql", tmp_path) as engine:
+        app = Application(engine)
+        app.add_waiting_calls("after", MANY)
+        event.listen(engine, "before_cursor_execute", explain)
+        Polls(app.tasks.call_stores(engine)).poll(among=Candidates(new={}, ended={"default": IdRange(5, 7)}))
+
+    [cost] = costs
+    assert cost * 100 < jit_above_cost, "it would be compiled beside a million dependents"

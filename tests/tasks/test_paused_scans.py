@@ -10,6 +10,7 @@ import pytest
 from sqlalchemy import text
 
 from qstore import Limit, steps
+from qstore.calls.cancelling import cancel
 from qstore.calls.dependencies import Dependencies
 from qstore.calls.polling import BATCH, Polls
 from qstore.calls.steps.signals import Signals
@@ -133,11 +134,14 @@ def test_a_dependent_starts_that_commits_after_newer_ones(app, polling):
 
 def test_more_dependents_than_one_batch_all_start(app, polling):
     record = app.recorder()
-    first = record.options(delay=DAY).send(app.engine)
-    record.options(after=first).send_many(app.engine, [{}] * (BATCH + 1))
+    with app.sessions.begin() as session:
+        dependencies = record.options(delay=DAY).send_many(session, [{}] * (BATCH + 1))
+        for dependency in dependencies:
+            record.options(after=dependency).send(session)
     with app.running():
         polling.wait()
-        app.tasks.cancel(app.engine, first)
+        with app.sessions.begin() as session:
+            cancel(app.tasks.call_stores(session), "default", [dependency.id for dependency in dependencies])
         wait_until(lambda: len(app.calls) == BATCH + 1)
 
 
