@@ -189,6 +189,18 @@ def test_a_turn_waits_for_the_previous_one_but_not_for_ever(monkeypatch: pytest.
     assert process.now == began + gaps.LONGEST_TURN
 
 
+@pytest.mark.parametrize(("held", "waits"), [(0.002, False), (0.06, True)])
+def test_only_slow_writes_take_turns(monkeypatch: pytest.MonkeyPatch, held: float, waits: bool) -> None:
+    monkeypatch.setattr(Process, "new_wakeup", lambda process: Mock(wait=process.pause))
+    process = Process(monkeypatch)
+    with process.gaps.in_turn(Mock()):
+        process.now += held
+    began = process.now
+    with process.gaps.in_turn(Mock()), process.gaps.in_turn(Mock()):
+        has_waited = process.now > began
+    assert has_waited is waits
+
+
 def test_only_a_busy_worker_polls_for_the_lock(process: Process) -> None:
     with process.gaps.counting():
         assert not polls_for_write_lock.get()

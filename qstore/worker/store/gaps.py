@@ -47,6 +47,9 @@ SLOW_LOCK = 0.012
 MOST_RESTARTS = 4
 """How often a gap begins again after a slow probe. Without a limit, a busy application would stop the worker."""
 
+QUICK_TURN = 0.015
+"""Writes of fewer seconds hardly delay a gap, and finish sooner if they do not take turns."""
+
 LONGEST_TURN = 1.0
 """Seconds after which the next writer no longer waits for a turn. The same handler can have both transactions."""
 
@@ -173,7 +176,7 @@ class Gaps:
         return nullcontext()
 
     def in_turn(self, waiter: Waiter) -> AbstractContextManager[object]:  # noqa: ARG002  it is for SQLite
-        """Wait for a turn, and count a block as a write."""
+        """Count a block as a write. It waits for a turn, unless the previous such block was quick."""
         return nullcontext()
 
     def counting_unless(self, has_slept: Callable[[], bool]) -> AbstractContextManager[object]:  # noqa: ARG002  as above
@@ -200,6 +203,7 @@ class SQLiteGaps(Gaps):
         """The writer whose turn it is."""
         self._turn_ends_at = 0.0
         self._turn_ended = runtime.new_wakeup()
+        self._was_last_turn_quick = False
 
     @override
     def wait(self, waiter: Waiter, connection: Connection | None = None) -> None:
@@ -257,9 +261,14 @@ class SQLiteGaps(Gaps):
     @contextmanager
     def in_turn(self, waiter: Waiter) -> Iterator[None]:
         writer = object()
-        self.wait_for_turn(writer, waiter)
+        if self._was_last_turn_quick:
+            self.wait(waiter)
+        else:
+            self.wait_for_turn(writer, waiter)
+        began = time.monotonic()
         with self._writing(writer):
             yield
+        self._was_last_turn_quick = time.monotonic() - began < QUICK_TURN
 
     @override
     @contextmanager
