@@ -4,11 +4,13 @@ import math
 from functools import partial
 
 import pytest
-from sqlalchemy import MetaData, event
+from sqlalchemy import MetaData, String, cast, event
 
 import qstore
+from qstore.calls.ending import end_calls
 from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.polling import Candidates, IdRange, Polls
+from qstore.calls.steps import Checkpoint, Steps
 from qstore.repository.connections import awaiting
 from qstore.tasks.running import candidates, scans
 from qstore.tasks.running.admission import Admission
@@ -25,6 +27,10 @@ FEW = 100
 MANY = 10_000
 REPEATS = 12
 """psycopg prepares a statement at its fifth run, and PostgreSQL can choose a generic plan after five more."""
+
+COPY_STEPS = """
+    INSERT INTO qstore_activity_steps (queue, message_id, name, kind, kept_at)
+    SELECT queue, message_id, 'first', 'step', 0 FROM qstore_activity_parked"""
 
 
 class Application:
@@ -55,10 +61,23 @@ class Application:
             "after": ParkedCall("waiting", "after", "default", "", polled, f'{{"default": [{polled}]}}'),
         }
         Parked(stores).park("default", ids, reasons[kind], DAY)
-        if self.engine.name != "sqlite":
-            analyze = "ANALYZE" if self.engine.name == "postgresql" else "ANALYZE TABLE"
-            with self.engine.begin() as connection:
-                connection.exec_driver_sql(f"{analyze} {', '.join(self.metadata.tables)}")
+        with self.engine.begin() as connection:
+            connection.exec_driver_sql(f"{COPY_STEPS} WHERE message_id >= {ids[0]}")
+            parked = self.metadata.tables["qstore_activity_parked"]
+            own_signal = parked.c.key + cast(parked.c.message_id, String)
+            connection.execute(parked.update().where(parked.c.key == "paid").values(key=own_signal))
+
+    def analyze(self):
+        command = "ANALYZE TABLE" if self.engine.name == "mysql" else "ANALYZE"
+        with self.engine.begin() as connection:
+            for table in self.metadata.tables:
+                connection.exec_driver_sql(f"{command} {table}")
+
+    def keep_statistics(self):
+        """On MySQL, keep the statistics of the empty tables, as they are for a while after a backlog has arrived."""
+        with self.engine.begin() as connection:
+            for table in ("parked", "steps"):
+                connection.exec_driver_sql(f"ALTER TABLE qstore_activity_{table} STATS_AUTO_RECALC = 0")
 
     def start(self, connection, task):
         """Claim and admit the next call. Returns its message, and the function that frees its slot."""
@@ -87,10 +106,22 @@ class Application:
         second, free_slot = self.start(connection, self.other)
         queue.ack(second)
         free_slot()
-        self.tasks.signal(connection, f"shipped:{second.id}")
+
+    def run_workflow(self, connection):
+        """Let a call wait for a signal, get it, and end."""
+        stores = self.tasks.call_stores(connection)
+        sent = self.other.options(delay=DAY).send(connection)
+        signal = f"shipped:{sent.id}"
+        Steps(stores).save("default", sent.id, Checkpoint("shipping", "waiting"))
+        Parked(stores).park("default", [sent.id], ParkedCall("other", "signal", signal, ""), DAY)
+        self.tasks.signal(connection, signal)
+        message, free_slot = self.start(connection, self.other)
+        end_calls(stores, stores.calls("default", [sent.id]), "succeeded")
+        stores.queue("default").ack(message)
+        free_slot()
 
     def work_of_calls(self):
-        return self._last_of_repeats(self.run_two_calls)
+        return self._last_of_repeats(self.run_two_calls) + self._last_of_repeats(self.run_workflow)
 
     def work_of_poll(self):
         """The worker watches the key of the waiting calls, and that of another limit, which has no waiter."""
@@ -123,13 +154,25 @@ def test_a_poll_and_a_call_read_no_more_beside_many_waiting_calls(tmp_path, monk
     with empty_database(database, tmp_path / "app.sqlite") as engine:
         app = Application(for_worker(engine))
         app.add_waiting_calls(kind, FEW)
+        app.analyze()
         poll_beside_few = app.work_of_poll()
         calls_beside_few = app.work_of_calls()
 
         app.add_waiting_calls(kind, MANY - FEW)
+        app.analyze()
 
         assert 0 < app.work_of_poll() <= 1.2 * poll_beside_few
         assert 0 < app.work_of_calls() <= 1.2 * calls_beside_few
+
+
+@pytest.mark.mysql
+def test_a_call_reads_few_rows_on_mysql_before_the_statistics_know_of_a_backlog(tmp_path):
+    with empty_database("mysql", tmp_path) as engine:
+        app = Application(for_worker(engine))
+        app.keep_statistics()
+        app.add_waiting_calls("signal", MANY)
+
+        assert 0 < app.work_of_calls() < MANY / 10
 
 
 @pytest.mark.postgresql
@@ -146,6 +189,7 @@ def test_postgresql_would_not_compile_the_search_for_the_dependents_of_an_ended_
     with empty_database("postgresql", tmp_path) as engine:
         app = Application(engine)
         app.add_waiting_calls("after", MANY)
+        app.analyze()
         event.listen(engine, "before_cursor_execute", explain)
         Polls(app.tasks.call_stores(engine)).poll(among=Candidates(new={}, ended={"default": IdRange(5, 7)}))
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 
 import sqlalchemy
@@ -173,6 +173,14 @@ class Dialect(ABC):
     def ids_value(self, ids: Iterable[int]) -> list[int] | str:
         """Return the value for `:ids`."""
         return list(ids) if self.has_arrays else json.dumps(list(ids))
+
+    def is_among_ids(self, column: str) -> str:
+        """As `in_ids`, for a column that is not the first one of its index. See `ids_binds`."""
+        return f"{column} {self.in_ids}"
+
+    def ids_binds(self, ids: Sequence[int]) -> dict[str, object]:
+        """Return the parameters of `is_among_ids`, which include `:ids`."""
+        return {"ids": self.ids_value(ids)}
 
     def upsert(self, table: str, values: Mapping[str, str], source: str, key: str, assignments: str) -> str:
         """Return an INSERT of `values` by column, whose SELECT ends with `source`.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from typing_extensions import override
 
@@ -51,6 +51,15 @@ class MySQLDialect(TimesAsParameters):
     @override
     def is_listed(self, column: str) -> str:
         return f"{column} {self.in_ids}"
+
+    @override
+    def is_among_ids(self, column: str) -> str:
+        # Without the range, the server reads all rows of the index's prefix while its statistics say that they are few.
+        return f"{column} BETWEEN :lowest_id AND :highest_id AND {column} {self.in_ids}"
+
+    @override
+    def ids_binds(self, ids: Sequence[int]) -> dict[str, object]:
+        return {"ids": self.ids_value(ids), "lowest_id": min(ids, default=0), "highest_id": max(ids, default=0)}
 
     @override
     def in_unlocked(self, query: str) -> str:
