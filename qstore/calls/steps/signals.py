@@ -38,7 +38,9 @@ def _get_latest_sql(sql: Dialect) -> str:
 @cache
 def _taking_waiters(sql: Dialect) -> Change:
     expired_at = sql.double(":expired_at")
-    is_waiting = f"""reason = 'signal' AND p.key = {sql.text(":name")} AND {is_asleep(sql)}
+    # With `=`, SQLite reads all rows if its statistics say that they share one key, as a backlog under a limit does.
+    has_name = f"p.key BETWEEN {sql.text(':name')} AND {sql.text(':name')}"
+    is_waiting = f"""reason = 'signal' AND {has_name} AND {is_asleep(sql)}
          AND ({expired_at} IS NULL OR {expired_at} > {WAIT_START})"""
     return Change("parked", is_waiting, f"{sql.key_column} = ''", returning="queue, message_id")
 
