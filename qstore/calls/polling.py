@@ -17,7 +17,7 @@ from qstore.backends.database.transaction import Row, Transaction
 from qstore.calls.ending import STORED_FOR
 from qstore.calls.parking import HAS_DEPENDENCIES, WAIT_START, WAITS_FOR_DEAD, by_reason, is_asleep, is_old_signal
 from qstore.calls.stored import CallId
-from qstore.calls.stores import Table
+from qstore.calls.stores import Table, by_queue, of_calls
 from qstore.common.validation import HIGHEST_INTEGER
 
 BATCH = 200
@@ -28,6 +28,10 @@ MOST_SIGNALLED = 100
 
 RECENT = 10
 """Seconds for which a new parked call or a cancellation counts as recent. Its transaction can commit that late."""
+
+WAITS_FOR_LIMIT = "reason = 'limit'"
+
+WAITS_FOR_SIGNAL = "reason = 'signal'"
 
 
 class IdRange(NamedTuple):
@@ -95,6 +99,16 @@ class Changes(NamedTuple):
     workers: set[str]
     """The ids of the workers that have not stopped."""
 
+    def parked_since(self, earlier: Changes) -> dict[str, IdRange]:
+        """Return the ids by which the parked calls have grown, for each queue in which they have."""
+        ranges = {queue: IdRange(earlier.newest[queue] + 1, last) for queue, last in self.newest.items()}
+        return {queue: ids for queue, ids in ranges.items() if ids.first <= ids.last}
+
+
+def _unindexed(condition: str) -> str:
+    """Return a condition on `reason` in a form that keeps the planner from choosing its index over the primary key."""
+    return f"CASE WHEN {condition} THEN 1 = 1 END"
+
 
 @cache
 def _flags_sql(sql: Dialect) -> str:
@@ -106,7 +120,7 @@ def _flags_sql(sql: Dialect) -> str:
         return f"(SELECT 1 FROM {by_reason(sql)} WHERE {reason} AND {is_asleep(sql)} ORDER BY {order} LIMIT 1)"
 
     return f"""
-    SELECT 'limit', {nothing} WHERE {any_waits("reason = 'limit'")} IS NOT NULL
+    SELECT 'limit', {nothing} WHERE {any_waits(WAITS_FOR_LIMIT)} IS NOT NULL
     UNION ALL
     SELECT 'signal', {nothing} WHERE {any_waits("reason = 'signal' AND p.key > ''")} IS NOT NULL
     UNION ALL
@@ -146,13 +160,24 @@ class Polls(Table):
 
     def missed_signals(self) -> list[str]:
         """Scan the calls that wait for signals, and return the names of the signals that have arrived."""
+        return self._arrived_signals(f"{WAITS_FOR_SIGNAL} AND {self._is_known}")
+
+    def missed_signals_of(self, calls: Sequence[CallId]) -> list[str]:
+        """As `missed_signals`, for some calls."""
+        condition = f"{of_calls(self._sql)} AND {_unindexed(WAITS_FOR_SIGNAL)}"
+        names = []
+        for queue, ids in by_queue(calls).items():
+            names += self._arrived_signals(condition, queue=queue, ids=ids)
+        return names
+
+    def limit_keys(self, queue: str, ids: IdRange) -> list[tuple[str, str]]:
+        """Return the tasks and the values of `parked.key` of the calls with these ids that wait for limits."""
         sql = self._sql
         query = f"""
-        SELECT DISTINCT p.key FROM {{parked}} AS p
-         WHERE reason = 'signal' AND {is_asleep(sql)} AND {self._is_known}
-           AND (SELECT 1 FROM {{signals}}
-                 WHERE name = p.key AND (kept_until > {sql.now} OR kept_until > {WAIT_START})) IS NOT NULL"""
-        return [name for (name,) in self._read(query)]
+        SELECT DISTINCT kind, p.key FROM {{parked}} AS p
+         WHERE queue = {sql.text(":queue")} AND message_id BETWEEN {sql.bigint(":first")} AND {sql.bigint(":last")}
+           AND {_unindexed(WAITS_FOR_LIMIT)}"""
+        return [(task, key) for task, key in self._read(query, queue=queue, first=ids.first, last=ids.last)]
 
     def changes(self) -> Changes:
         """Read the newest parked calls, the recent cancellations and the running workers, with one statement."""
@@ -177,6 +202,15 @@ class Polls(Table):
     @property
     def _is_known(self) -> str:
         return f"queue IN ({', '.join(map(repr, self._stores.names))})"
+
+    def _arrived_signals(self, condition: str, **binds: object) -> list[str]:
+        sql = self._sql
+        query = f"""
+        SELECT DISTINCT p.key FROM {{parked}} AS p
+         WHERE {condition} AND {is_asleep(sql)}
+           AND (SELECT 1 FROM {{signals}}
+                 WHERE name = p.key AND (kept_until > {sql.now} OR kept_until > {WAIT_START})) IS NOT NULL"""
+        return [name for (name,) in self._read(query, **binds)]
 
     def _signalled_sql(self) -> str:
         """Return the query for the calls that have the value of their signal. Their `key` is empty."""
@@ -206,9 +240,9 @@ class Polls(Table):
         parts = []
         for number, name in enumerate(self._stores.names):
             is_new = f"queue = '{name}' AND message_id {self._in_range('new', number)}"
-            # CASE keeps the planner from choosing the index on `reason`.
-            is_dependent = f"CASE WHEN {HAS_DEPENDENCIES} THEN 1 = 1 END"
-            parts.append(self._dependents_sql(f"{is_new} AND {is_dependent}", order="ORDER BY message_id"))
+            parts.append(
+                self._dependents_sql(f"{is_new} AND {_unindexed(HAS_DEPENDENCIES)}", order="ORDER BY message_id")
+            )
         return " UNION ALL ".join(parts)
 
     def _dependents_of_ended_sql(self) -> str:

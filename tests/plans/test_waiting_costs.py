@@ -11,6 +11,7 @@ from qstore.calls.ending import end_calls
 from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.polling import Candidates, IdRange, Polls
 from qstore.calls.steps import Checkpoint, Steps
+from qstore.calls.stored import CallId
 from qstore.repository.connections import awaiting
 from qstore.tasks.running import candidates, scans
 from qstore.tasks.running.admission import Admission
@@ -133,6 +134,9 @@ class Application:
         def poll(connection):
             waker.limits.note_parked(limits)
             waker.poll(connection)
+            newest = IdRange(self.dependency.id, self.dependency.id + 10)
+            Polls(self.tasks.call_stores(connection)).limit_keys("default", newest)
+            Polls(self.tasks.call_stores(connection)).missed_signals_of([CallId("default", newest.last)])
 
         return self._last_of_repeats(poll)
 

@@ -213,20 +213,63 @@ def test_a_workflow_resumes_whose_child_ends_while_it_is_parked(app, polling, mo
         wait_until(lambda: "parent" in app.calls)
 
 
-def test_a_call_starts_whose_dependency_ends_in_a_worker_that_is_stopping(app, polling):
-    running = blocking(app, queue="reports").send(app.engine, "first")
-    app.recorder().options(after=running).send(app.engine, "second")
-    stopping = app.tasks.worker(app.sessions, queues=["reports"])
+def test_a_worker_that_is_stopping_wakes_calls_while_a_slow_task_runs(app, polling):
+    block = blocking(app, queue="reports")
+    quick, _ = block.send_many(app.engine, [{"value": "quick"}, {"value": "slow"}])
+    app.recorder().options(after=quick).send(app.engine, "dependent")
+    stopping = app.tasks.worker(app.sessions, queues=["reports"], concurrency=2, grace=600)
     thread = threading.Thread(target=stopping.run)
     thread.start()
-    wait_until(lambda: app.calls)
-    wait_until(lambda: Polls(app.tasks.call_stores(app.engine)).changes().workers)
-    stopping.stop()
+    try:
+        wait_until(lambda: len(app.calls) == 2)
+        stopping.stop()
+        with app.running(queues=["default"]):
+            for _ in range(2):  # the polls of both workers count
+                polling.wait()
+            app.may_end.add("quick")
+            wait_until(lambda: "dependent" in app.calls)
+            assert thread.is_alive()
+    finally:
+        app.may_end.add("slow")
+        thread.join()
+
+
+def test_the_scans_run_when_another_worker_has_stopped(app, polling):
+    record = app.recorder()
+    dependency = record.options(delay=DAY).send(app.engine)
+    record.options(after=dependency).send(app.engine, "dependent")
+    with app.running(queues=["default"]):
+        with app.running(queues=["reports"]):
+            wait_until(lambda: len(Polls(app.tasks.call_stores(app.engine)).changes().workers) == 2)
+            for _ in range(3):
+                polling.wait()
+            app.queue("default").delete(dependency.id)  # only a scan finds that
+        wait_until(lambda: app.calls)
+
+
+@mysql_in_ci("app")
+def test_a_call_starts_that_a_short_drain_has_parked_under_a_rate_limit(app, polling):
+    record = app.recorder(limit=Limit(rate=1, period=0.05), queue="reports")
     with app.running(queues=["default"]):
         polling.wait()
-        app.may_end.add("first")
-        thread.join()
-        wait_until(lambda: "second" in app.calls)
+        record.send_many(app.engine, [{}, {}])
+        app.drain(queues=["reports"])
+        app.clock.advance(1)
+        wait_until(app.queue("reports").count_ready)
+
+
+@mysql_in_ci("app")
+def test_a_call_resumes_whose_signal_has_crossed_its_parking(app, polling):
+    @app.task(atomic=False)
+    def workflow() -> None:
+        app.calls.append(steps.wait("payment", "paid", DAY))
+
+    with app.running(), polling.without_scans():
+        workflow.send(app.engine)
+        wait_until_parked(app, 1)
+        polling.wait()
+        Signals(app.tasks.call_stores(app.engine)).add("paid", "17", DAY)  # its sender has not seen the call
+        wait_until(lambda: app.calls == [17])
 
 
 @mysql_in_ci("app")

@@ -260,6 +260,8 @@ class CallJob(Job):
             self._queue.waker.note_dependent(self._queue.name, stored.error.dependency)
         elif isinstance(stored.error, Park) and stored.error.is_for_limit:
             self._wake_after_parking()
+        elif isinstance(stored.error, Park) and stored.error.is_for_signal:
+            self._queue.waker.note_signal_wait(CallId(self._queue.name, self.message.id))
         call = self._call
         self._call = None
         context = None

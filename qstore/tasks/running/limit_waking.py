@@ -2,26 +2,27 @@
 
 A *waiter* is such a call, and a *key* stands for one limit and one value of its parameter. The *scan* reads all
 waiters. While it pauses, the worker reads only the keys that it *watches*: those that the last scan has found, and
-those under which the worker has parked a call since.
+those under which a call was parked since.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from qstore.calls.limits.admission import LimitQueue
 from qstore.calls.limits.backlogs import Backlogs
 from qstore.calls.limits.keys import lock_order
 from qstore.calls.limits.locks import despite_locked_limit
 from qstore.calls.limits.rules import Backlog, Rule
-from qstore.calls.parking import Parked, wake_in_batches
+from qstore.calls.parking import RESUMING, Parked, wake_in_batches
+from qstore.calls.polling import IdRange, Polls
 from qstore.calls.stored import CallId
 from qstore.calls.stores import CallStores
 from qstore.queues.internals import internals
-from qstore.tasks.defining.task import Catalog
+from qstore.tasks.defining.task import Catalog, Task
 from qstore.tasks.running.scans import LONGEST_PAUSE, Scan
 
 HORIZON = LONGEST_PAUSE + 10
@@ -55,7 +56,7 @@ class LimitWaker:
         self.scan = Scan()
         self._watches: dict[str, _Watch] = {}
         self._parked_under: dict[str, Rule] = {}
-        """The keys under which this worker has parked calls since the last poll."""
+        """The keys under which calls were parked since the last poll."""
 
     @property
     def next_timer(self) -> float:
@@ -66,6 +67,15 @@ class LimitWaker:
         """Watch the keys of a call whose parking has committed."""
         for limit_queue in limit_queues:
             self._parked_under[limit_queue.key] = limit_queue.rule
+
+    def note_new_waiters(self, stores: CallStores, new_ids: Mapping[str, IdRange]) -> None:
+        """Watch the keys of the parked calls with these ids, by queue. Another process can have parked them."""
+        for queue, ids in new_ids.items():
+            for name, parked_key in Polls(stores).limit_keys(queue, ids):
+                key = parked_key.removeprefix(RESUMING)
+                rule = _rule_of(self._tasks.lookup(name), key)
+                if rule is not None:
+                    self._parked_under[key] = rule
 
     def forget(self) -> None:
         """Stop watching, because a poll has found no waiter. A key that was noted during that poll stays."""
@@ -104,13 +114,13 @@ class LimitWaker:
                 task = self._tasks.lookup(name)
                 if task is None:
                     continue
-                limit = next((limit for limit in task.task_limits if backlog.key.startswith(limit.prefix)), None)
-                if limit is None:
+                rule = _rule_of(task, backlog.key)
+                if rule is None:
                     outdated.add(backlog.parked_key)  # a deployment has changed or removed the limit
                     continue
-                self._watch(backlog, limit.rule)
-                if backlog.can_wake(limit.rule):
-                    due[backlog.key] = limit.rule
+                self._watch(backlog, rule)
+                if backlog.can_wake(rule):
+                    due[backlog.key] = rule
         woken = self._wake_keys(stores, due)
         without_limit = [call for key in outdated for call in Parked(stores).asleep("limit", key)]
         return woken | wake_in_batches(stores, without_limit)
@@ -159,3 +169,9 @@ class LimitWaker:
         for queue in self._hand_over(calls):
             internals(stores.queue(queue)).notify_workers()
         return calls
+
+
+def _rule_of(task: Task[..., Any] | None, key: str) -> Rule | None:
+    """Return the numbers of the task's limit that has this key. None if the task is unknown, or has no such limit."""
+    limits = () if task is None else task.task_limits
+    return next((limit.rule for limit in limits if key.startswith(limit.prefix)), None)

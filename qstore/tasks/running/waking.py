@@ -21,7 +21,7 @@ from sqlalchemy import Engine
 from qstore.backends.database.lock_waits import is_lock_timeout
 from qstore.calls.dependencies import Advanced, Dependencies
 from qstore.calls.parking import wake_in_batches
-from qstore.calls.polling import BATCH, KeyQuery, PollResult, Polls
+from qstore.calls.polling import BATCH, Changes, KeyQuery, PollResult, Polls
 from qstore.calls.schedules.keys import first_due_keys
 from qstore.calls.steps.signals import deliver_stored
 from qstore.calls.stored import CallId
@@ -70,14 +70,16 @@ class Waker:
         """For each queue, a function that ends the wait of its claim, so that a woken call starts at once."""
         self.takes_next_call: dict[str, Callable[[], bool]] = {}
         """For each queue, a function that tells whether a free thread of this worker is waiting for a call."""
+        self.is_stopped: Callable[[], bool] = lambda: False
+        """Tells whether the worker is stopping. It then wakes calls for the other workers, but sends no ticks."""
         self.limits = LimitWaker(tasks, self.hand_over)
         self._candidates = CandidateLog()
         self._dependent_scan = Scan()
         self._signal_scan = Scan()
         self._repair_scan = Scan(samples=1, longest_pause=LONGEST_PAUSE - SWEEP_INTERVAL)
         self._orphan_scan = Scan(samples=1, longest_pause=LONGEST_ORPHAN_PAUSE)
-        self._workers: set[str] | None = None
-        """The ids of the running workers, as they were last read."""
+        self._changes: Changes | None = None
+        """The latest traces of other processes. They are read only while a scan pauses."""
         self._stores_by_engine: dict[Engine, CallStores] = {}
         """The stores on the engine of the latest poll, so that a poll need not create repositories."""
         self._ticks = DueTicks(tasks, self.on_woken)
@@ -107,12 +109,7 @@ class Waker:
                     self.notify(self.limits.run_timers(self._stores_on(engine)))
                 else:
                     self.poll(engine)
-            next_batch_at = self._ticks.send(engine)
-            clock = self._tasks.clock or time.monotonic
-            now = clock()
-            if abs(now - self._forgot_schedules_at) >= FORGET_INTERVAL:  # the clock of a test can go back
-                forget_removed(self._tasks, engine, self.on_woken.keys())
-                self._forgot_schedules_at = now
+            next_batch_at = math.inf if self.is_stopped() else self._serve_schedules(engine)
         except StoreBusy:
             return PAUSE
         return min(self._next_poll_at, self.limits.next_timer, next_batch_at) - time.monotonic()
@@ -143,7 +140,7 @@ class Waker:
         if found.has_limits:
             with _collecting_lock_timeout(timeouts):
                 woken |= self._wake_limits(stores)
-        if found.has_signal_waits and self._signal_scan.is_due:
+        if found.has_signal_waits:
             with _collecting_lock_timeout(timeouts):
                 woken |= self._wake_missed_signals(stores)
         if now >= self._swept_at + SWEEP_INTERVAL:
@@ -168,6 +165,10 @@ class Waker:
         """Check a call that was parked in a queue, because its dependency can have ended during the parking."""
         self._candidates.note_ended(dependency)
         self.early.request(queue, has_dependencies=True)
+
+    def note_signal_wait(self, call: CallId) -> None:
+        """Check a call that was parked for a signal, because the sender of that signal may not have seen the call."""
+        self._candidates.note_signal_wait(call)
 
     def notify(self, queues: set[str]) -> None:
         """Let this worker claim the calls that were woken. Other workers notice them a little later."""
@@ -200,6 +201,16 @@ class Waker:
         self.notify(woken)
         return woken
 
+    def _serve_schedules(self, engine: Engine) -> float:
+        """Send a batch of ticks, and sometimes delete removed schedules. Returns the time of the next batch."""
+        next_batch_at = self._ticks.send(engine)
+        clock = self._tasks.clock or time.monotonic
+        now = clock()
+        if abs(now - self._forgot_schedules_at) >= FORGET_INTERVAL:  # the clock of a test can go back
+            forget_removed(self._tasks, engine, self.on_woken.keys())
+            self._forgot_schedules_at = now
+        return next_batch_at
+
     def _stores_on(self, engine: Engine) -> CallStores:
         if engine not in self._stores_by_engine:
             self._stores_by_engine = {engine: self._tasks.call_stores(engine)}
@@ -223,14 +234,17 @@ class Waker:
     def _read_changes(self, stores: CallStores) -> None:
         """Find out what other processes have done. The first time, and after a worker has stopped, only a scan can.
 
-        A worker that stops no longer watches its limits, and does not look for the dependents of its last calls.
+        That worker no longer watches its limits, and may not have looked for the dependents of its last calls.
         """
         changes = Polls(stores).changes()
         self._candidates.note_changes(changes)
-        if self._workers is None or self._workers - changes.workers:
+        earlier = self._changes
+        if earlier is None or earlier.workers - changes.workers:
             self._dependent_scan.make_due()
             self.limits.scan.make_due()
-        self._workers = changes.workers
+        elif not self.limits.scan.is_due:  # a drain can park calls, and end before it counts as a worker
+            self.limits.note_new_waiters(stores, changes.parked_since(earlier))
+        self._changes = changes
 
     def _wake_found(self, stores: CallStores, found: PollResult) -> set[str]:
         """Wake the calls that a poll has found. Returns their queues."""
@@ -250,8 +264,12 @@ class Waker:
         return woken
 
     def _wake_missed_signals(self, stores: CallStores) -> set[str]:
-        with self._signal_scan.timed():
-            names = Polls(stores).missed_signals()
+        """Deliver the signals that have crossed a parking. While the scan pauses, check only the recent parkings."""
+        if self._signal_scan.is_due:
+            with self._signal_scan.timed():
+                names = Polls(stores).missed_signals()
+        else:
+            names = Polls(stores).missed_signals_of(self._candidates.recent_signal_waits())
         woken = deliver_signals(stores, names)
         self.notify(woken)
         return woken
