@@ -240,9 +240,8 @@ class Polls(Table):
         parts = []
         for number, name in enumerate(self._stores.names):
             is_new = f"queue = '{name}' AND message_id {self._in_range('new', number)}"
-            parts.append(
-                self._dependents_sql(f"{is_new} AND {_unindexed(HAS_DEPENDENCIES)}", order="ORDER BY message_id")
-            )
+            condition = f"{is_new} AND {_unindexed(HAS_DEPENDENCIES)}"
+            parts.append(self._dependents_sql(condition, order="ORDER BY message_id"))
         return " UNION ALL ".join(parts)
 
     def _dependents_of_ended_sql(self) -> str:

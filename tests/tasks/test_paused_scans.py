@@ -385,7 +385,7 @@ def test_a_drain_skips_no_scan(app, polling):
         pytest.param([0.005, 0.005, 0.005], 0, id="quick"),
         pytest.param([0.005, 2, 2], 0, id="stalled"),
         pytest.param([0.11, 0.11, 0.11], 15, id="slow"),
-        pytest.param([2, 2, 2], 50, id="very slow"),
+        pytest.param([2], 50, id="very slow"),
     ],
 )
 def test_a_scan_pauses_in_proportion_to_its_duration(monkeypatch, durations, pause):

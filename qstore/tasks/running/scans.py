@@ -24,13 +24,13 @@ class Scan:
     def __init__(self, *, samples: int = 3, longest_pause: float = LONGEST_PAUSE) -> None:
         """The quickest of the last `samples` runs sets the pause, so that a stall of the machine causes none."""
         self._longest_pause = longest_pause
-        self._durations = deque([0.0], maxlen=samples)
+        self._durations = deque[float](maxlen=samples)
         self._ended_at = -math.inf
 
     @property
     def is_due(self) -> bool:
         """Whether the pause after the last run has ended."""
-        excess = max(0, min(self._durations) - QUICK)
+        excess = max(0, min(self._durations, default=0) - QUICK)
         pause = min(PAUSE_FACTOR * excess, self._longest_pause)
         return time.monotonic() >= self._ended_at + pause
 
