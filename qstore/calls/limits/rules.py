@@ -92,10 +92,10 @@ class Backlog(NamedTuple):
     def seconds_until_rate_frees(self, rule: Rule) -> float:
         """Return when the rate limit can next allow a further start. Infinity if it does not count these calls.
 
-        While the woken calls do not start, for example in a paused queue, the result doubles each time that it passes.
+        While the woken calls do not start, for example in a paused queue, the result grows with their wait.
         """
         if rule.rate is None or self.resumes:
             return math.inf
         if self.rate_frees_in is None:
-            return max(rule.period, self.woken_ago or 0)
+            return max(rule.period, (self.woken_ago or 0) / 4)
         return self.rate_frees_in
