@@ -26,6 +26,9 @@ SPARE_SECONDS = 10
 
 LONGEST_PARKING = 300
 
+MOST_STARTED = 5000
+"""The most calls that start while the worker parks the others."""
+
 
 def lines(directory: Path, scale: Scale) -> Iterator[Line]:
     """Measure each limit on each database."""
@@ -50,16 +53,16 @@ def _usage(database: str, directory: Path, limit: str, count: int, seconds: int)
     with pacing.installed(database, directory) as engine:
         PACED[limit].send_many(engine, [{}] * count)
         with pacing.working(engine) as worker:
-            _wait_until_parked(engine)
+            _wait_until_parked(engine, count)
             pacing.analyze(engine)
             return worker.watch(seconds)
 
 
-def _wait_until_parked(engine: Engine) -> None:
-    """Wait until the number of parked calls falls, because the worker has no more calls to park."""
+def _wait_until_parked(engine: Engine, count: int) -> None:
+    """Wait until most calls are parked, and their number falls, because the worker has no more calls to park."""
     deadline = time.monotonic() + LONGEST_PARKING
     earlier = 0
-    while (parked := pacing.count_parked(engine)) >= earlier:
+    while (parked := pacing.count_parked(engine)) >= earlier or earlier < count - MOST_STARTED:
         if time.monotonic() > deadline:
             raise TimeoutError(f"the worker is still parking calls after {LONGEST_PARKING} s, and has parked {parked}")
         earlier = parked
