@@ -76,7 +76,7 @@ def test_a_view_shows_the_other_stores_and_the_error(directory: Path) -> None:
         assert [row["payload"] for row in view.peek("queue")] == ["text"]
         with pytest.raises((FormatError, OperationalError), match=r"localkv\.sqlite|no such (table: kv|column: key)"):
             view.peek("keys", 1000)
-        for text in (repr(view), view._repr_html_()):
+        for text in (str(view), view._repr_html_()):
             assert f"View of {directory}" in text
             assert "cannot be read" in text
             assert f"{directory / 'localkv.sqlite'}: " in text

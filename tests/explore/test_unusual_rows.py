@@ -68,7 +68,7 @@ def test_a_value_that_is_no_integer_hides_no_row(odd: object, tmp_path: Path) ->
         assert view.peek("queue")[0]["attempt"] == odd
         for found in (view.explain(id=1), view.explain(id=2), view.explain("odd")):
             assert found.sentence.isprintable()
-        assert "localqueue" in repr(view)
+        assert "localqueue" in str(view)
     assert "dead letters" in [each.kind for each in doctor(tmp_path)]
 
 
@@ -87,5 +87,5 @@ def test_a_path_stays_text_in_notebooks_and_findings(tmp_path: Path) -> None:
     LocalQueueRepository.open(directory).close()
     with open_view(directory) as view:
         assert r"&lt;b&gt;<span>$</span>5 to <span>$</span>10\x1b[2J" in view._repr_html_()
-        assert "\x1b" not in repr(view)
+        assert "\x1b" not in str(view)
     assert str(Finding("a\nb", "kind", "c\u2028d")) == r"a\nb: c\u2028d"

@@ -59,7 +59,7 @@ def test_the_age_of_a_ready_message_begins_when_its_delay_ends(tmp_path: Path) -
 
 
 def test_a_view_prints_a_small_table_as_text_and_html(view: View) -> None:
-    lines = repr(view).splitlines()
+    lines = str(view).splitlines()
     assert lines[0].startswith("View of ")
     assert lines[1].split()[:4] == ["store", "format", "rows", "ready"]
     assert [line.split()[0] for line in lines[2:]] == list(STORES)
@@ -97,7 +97,7 @@ def test_a_view_shows_a_file_that_only_the_reference_implementation_has_used(sto
     with open_view(path) as view:
         [found] = view.summary()
         assert (found.store, found.revision) == (store, None)
-        assert f"{store}.v1" in repr(view)
+        assert f"{store}.v1" in str(view)
     assert path.read_bytes() == before
 
 
@@ -169,7 +169,7 @@ def test_a_view_changes_no_byte_and_leaves_no_file_behind(tmp_path: Path, clock:
     backend.close()
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
     with open_view(tmp_path) as view:
-        repr(view)
+        str(view)
         view.peek("messages")
         view.explain("held")
         view.explain(key="zone")  # the key is expired, and the view does not delete it
@@ -279,7 +279,7 @@ def test_open_view_imports_no_optional_library_and_no_alembic(tmp_path: Path) ->
     LocalQueueRepository.open(tmp_path).close()
     script = (
         "import sys, qstore\n"
-        f"with qstore.open_view({str(tmp_path)!r}) as view: repr(view); view.explain(id=1)\n"
+        f"with qstore.open_view({str(tmp_path)!r}) as view: str(view); view.explain(id=1)\n"
         "print(*sorted({'pandas', 'polars', 'numpy', 'matplotlib', 'alembic', 'rich', 'typer'} & set(sys.modules)))"
     )
     done = subprocess.run(
@@ -295,12 +295,12 @@ def test_a_closed_view_says_that_it_is_closed(tmp_path: Path) -> None:
     for read in (view.summary, view.queue, lambda: view.explain(id=1)):
         with pytest.raises(QstoreError, match="this view is closed"):
             read()
-    assert "this view is closed" in repr(view)
+    assert "this view is closed" in str(view)
 
 
 def test_a_view_shows_an_error_if_its_file_was_deleted(tmp_path: Path) -> None:
     LocalKvRepository.open(tmp_path).close()
     with open_view(tmp_path) as view:
         (tmp_path / "localkv.sqlite").unlink()
-        assert "deleted or replaced" in repr(view)
+        assert "deleted or replaced" in str(view)
         assert "deleted or replaced" in view._repr_html_()
