@@ -8,13 +8,14 @@ from dataclasses import replace
 
 from qstore.calls.records import parse_ref
 from qstore.discovery import StoreLocation
-from qstore.errors import InvalidInput, short_repr
+from qstore.errors import InvalidInput
 from qstore.explore.explain.activity import with_activity
 from qstore.explore.explain.blockers import with_blockers
 from qstore.explore.explain.calls import with_call
 from qstore.explore.explain.explanation import Explanation
 from qstore.explore.explain.localqueue import explain_queued
 from qstore.explore.explain.transport import explain_group, explain_key, explain_message
+from qstore.explore.rows.filters import check_ref
 from qstore.explore.rows.reading import Reader, ambiguous
 from qstore.stores import LOCALKV, LOCALQUEUE, QUEUES, TRANSPORT
 
@@ -76,10 +77,7 @@ class ExplainMethods(ABC):
                 f"expected one of group_id, ref, seq, id and key, found {len(asked) or 'none. See view.groups()'}",
             )
         if ref is not None:
-            if (named := parse_ref(ref)) is None or queue not in (None, named[0]):
-                example = f"{queue or 'default'}:41"
-                raise InvalidInput("ref", f"expected QUEUE:ID, such as {example}, found {short_repr(ref)}")
-            queue, id = named
+            queue, id = check_ref(ref, queue)
         if group_id is not None:
             return self._explain_group_or_call(group_id, queue, min_priority, capped=capped)
         if id is not None and {each.place.store for each in self._choose(None, queue)} & set(QUEUES) == {

@@ -38,13 +38,13 @@ class Writer(Protocol):
 
 
 def frame(
-    kind: str, readers: Sequence[Reader], *, library: Library | None, payload: Payload | None, prefix: str = ""
+    kind: str, readers: Sequence[Reader], *, library: Library | None, payload: Payload | None, prefix: str, most: int
 ) -> Any:
-    """Return all rows in one data frame."""
+    """Return the first `most` rows in one data frame."""
     writer = _writer(library)
     readers = _with_versions(readers)
     columns = _columns(kind, readers, payload)
-    pages = _pages(kind, readers, payload, prefix, PAGE)
+    pages = _pages(kind, readers, payload, prefix, PAGE, most)
     if payload == "json":
         rows = [row for page in pages for row in page]
         return writer.frame(*expanded(columns, rows))
@@ -58,13 +58,14 @@ def frames(
     library: Library | None,
     payload: Payload | None,
     chunk: int,
-    prefix: str = "",
+    prefix: str,
+    most: int,
 ) -> Iterator[Any]:
-    """Yield data frames of at most `chunk` rows each. If there are no rows, yield one empty data frame."""
+    """Yield the first `most` rows in data frames of at most `chunk` rows. Without rows, yield one empty data frame."""
     writer = _writer(library)
     readers = _with_versions(readers)
     columns = _columns(kind, readers, payload)
-    for rows in _pages(kind, readers, payload, prefix, min(chunk, sys.maxsize)):
+    for rows in _pages(kind, readers, payload, prefix, min(chunk, sys.maxsize), most):
         parts = expanded(columns, rows) if payload == "json" else (columns, transposed(columns, rows))
         yield writer.frame(*parts)
 
@@ -104,14 +105,21 @@ def _named(rows: Rows, reader: Reader, readers: Sequence[Reader]) -> Rows:
     return [(reader.place.name, *row) for row in rows] if has_column else rows
 
 
-def _pages(kind: str, readers: Sequence[Reader], payload: Payload | None, prefix: str, size: int) -> Iterator[Rows]:
-    """Yield the pages of one store after the other. If there are no rows, yield one empty page."""
-    is_empty = True
+def _pages(
+    kind: str, readers: Sequence[Reader], payload: Payload | None, prefix: str, size: int, most: int
+) -> Iterator[Rows]:
+    """Yield the pages of one store after the other, up to `most` rows. If there are no rows, yield one empty page."""
+    if most == 0:
+        yield []
+        return
+    left = most
     for reader in readers:
-        for rows in filter(None, pages_of(kind, reader, payload, prefix, size)):
-            is_empty = False
-            yield _named(rows, reader, readers)
-    if is_empty:
+        for rows in filter(None, pages_of(kind, reader, payload, prefix, min(size, left))):
+            yield _named(rows[:left], reader, readers)
+            left -= len(rows)
+            if left <= 0:
+                return
+    if left == most:
         yield []
 
 
