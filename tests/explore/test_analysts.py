@@ -32,7 +32,7 @@ def view(request, tmp_path_factory):
 
     def send_to_each_queue(engine):
         for queue in tasks.all_queues:
-            sender = charge.options(queue=queue, **({"group": "ada"} if queue in ("orders", "accounts") else {}))
+            sender = charge.options(queue=queue, group="ada" if queue in ("orders", "accounts") else None)
             for order_id in (1, 2, 3):
                 sender.send(engine, order_id, is_urgent=True, items=[order_id])
 
