@@ -4,6 +4,7 @@ import pytest
 
 pytest.importorskip("polars", reason="the extra test-all contains it")
 
+import jedi
 from IPython.core.formatters import DisplayFormatter
 from sqlalchemy import MetaData, event, select
 from sqlalchemy.orm import sessionmaker
@@ -141,6 +142,12 @@ def test_a_query_can_name_a_model_twice(view):
     query = select(view.models.QueueMessage.id).where(view.models.QueueMessage.state == "delayed")
     with view.engine.connect() as connection:
         assert connection.scalars(query).all() == [1]
+
+
+def test_tab_completion_lists_the_models(view):
+    completions = jedi.Interpreter("view.models.Queue", [{"view": view}]).complete()
+
+    assert "QueueMessage" in [completion.name for completion in completions]
 
 
 def test_a_display_reads_the_stores_once_and_help_reads_none(view):
