@@ -1,4 +1,4 @@
-"""A hook of MkDocs. The site does not contain the source, so it shows a link to a module as the module's path."""
+"""A hook of MkDocs. The site does not contain the source, so it shows a link to a module or notebook as its path."""
 
 # ruff: noqa: INP001  MkDocs loads this file by its path
 
@@ -6,5 +6,5 @@ import re
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:
-    """Replace the links to modules in the text of a page."""
-    return re.sub(r"\[[^\]]+]\(\.\./(qstore/[\w/]+\.py)\)", r"`\1`", markdown)
+    """Replace the links to modules and notebooks in the text of a page."""
+    return re.sub(r"\[[^\]]+]\(\.\./(qstore/[\w/]+\.py|examples/\w+\.ipynb)\)", r"`\1`", markdown)

@@ -1,6 +1,6 @@
-"""Renew the PNG files in `docs/images`: `python -m tests.docs.pictures`.
+"""Renew the PNG files in `docs/images` and the outputs of the example notebooks: `python -m tests.docs.pictures`.
 
-The charts come from the example notebook, and the screenshots from `qstore demo --web`. This needs Chromium on PATH,
+The charts come from `explore.ipynb`, and the screenshots from `qstore demo --web`. This needs Chromium on PATH,
 and takes about three minutes, because the demo's shop must first collect some history.
 """
 
@@ -20,12 +20,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import nbformat
-from nbclient import NotebookClient
 from PIL import Image
 from playwright.sync_api import Page, Route, sync_playwright
 
 from tests.support.chromium import CHROMIUM, OFFLINE
-from tests.support.manual import DOCS, ROOT
+from tests.support.manual import DOCS
+from tests.support.notebooks import EXPLORE, FAILED_CALLS, executed
 
 CHARTS = {"view.plot_depth(": "plot-depth.png", "view.plot_groups(": "plot-groups.png"}
 """The file for each chart, by the start of its cell in the notebook."""
@@ -42,10 +42,14 @@ HISTORY = 150
 WIDTH = 1100
 
 
+def write_notebooks() -> None:
+    for file in (EXPLORE, FAILED_CALLS):
+        with TemporaryDirectory() as directory:
+            nbformat.write(executed(file, Path(directory)), file)
+
+
 def write_charts() -> None:
-    notebook = nbformat.read(ROOT / "examples" / "explore.ipynb", as_version=4)
-    with TemporaryDirectory() as directory:
-        NotebookClient(notebook, resources={"metadata": {"path": directory}}).execute()
+    notebook = nbformat.read(EXPLORE, as_version=4)
     for start, name in CHARTS.items():
         [cell] = [each for each in notebook.cells if each.source.startswith(start)]
         [output] = cell.outputs
@@ -108,5 +112,6 @@ def _save(png: bytes, name: str) -> None:
 
 
 if __name__ == "__main__":
+    write_notebooks()
     write_charts()
     write_screenshots()
