@@ -65,6 +65,9 @@ INSERT INTO test_clock.setting VALUES (NULL);
 CREATE FUNCTION test_clock.clock_timestamp() RETURNS double precision LANGUAGE plpgsql AS $$ BEGIN
   RETURN coalesce((SELECT now FROM test_clock.setting), date_part('epoch', pg_catalog.clock_timestamp()));
 END $$;
+CREATE FUNCTION test_clock.statement_timestamp() RETURNS timestamptz LANGUAGE plpgsql STABLE AS $$ BEGIN
+  RETURN coalesce((SELECT to_timestamp(now) FROM test_clock.setting), pg_catalog.statement_timestamp());
+END $$;
 CREATE FUNCTION test_clock.date_part(text, double precision) RETURNS double precision LANGUAGE sql IMMUTABLE AS
   'SELECT $2'
 """
