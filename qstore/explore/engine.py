@@ -12,6 +12,7 @@ from typing import Any
 from sqlalchemy import URL, Engine, NullPool, create_engine
 
 from qstore.backends import servers
+from qstore.backends.backend import backend_of
 from qstore.backends.database.errors import BUSY_TIMEOUT
 from qstore.backends.sqlite.engine import prepare
 from qstore.backends.sqlite.file import FileConnection, StoreFile
@@ -38,6 +39,7 @@ def create(url: URL, *, immutable: bool = False) -> Engine:
         if immutable:
             raise InvalidInput("immutable", "expected a file, found the URL of a server")
         engine = servers.create(url, read_only=True)
+        backend_of(engine).turn_jit_off(engine)
         # Through PgBouncer, only a transaction can be read-only, and not a session.
         is_pooled = engine.get_execution_options().get("qstore_pooled")
         return engine if is_pooled else engine.execution_options(isolation_level="AUTOCOMMIT")
