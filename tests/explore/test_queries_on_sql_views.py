@@ -127,3 +127,18 @@ def test_a_view_through_pgbouncer_runs_without_jit_and_leaves_no_setting_to_othe
         with connected(through, isolation_level="AUTOCOMMIT", connect_args={"prepare_threshold": None}) as connection:
             assert connection.scalar(text(JIT_IN_VIEW)) == "off"
         assert left_in_sessions(through) == set()
+
+
+def test_the_frame_of_steps_is_read_without_jit_on_the_applications_engine(url):
+    pytest.importorskip("pandas", reason="the extra test-all contains it")
+    settings = []
+
+    def note_setting(_connection, cursor, statement, *_):
+        if "call_state" in statement:
+            settings.append(cursor.connection.execute("SHOW jit").fetchone()[0])
+
+    with connected(url) as connection, qstore.open_view(connection.engine) as view:
+        event.listen(connection.engine, "before_cursor_execute", note_setting)
+        view.steps()
+
+    assert set(settings) == {"off"}

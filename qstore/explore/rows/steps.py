@@ -28,6 +28,7 @@ from sqlalchemy import (
 )
 
 from qstore.activity import ActivityRepository
+from qstore.backends.backend import backend_of
 from qstore.activity.models import UtcDateTime
 from qstore.backends.dialects import sql_of
 from qstore.calls.places import Tables, connected, rows_in, stored_name
@@ -97,7 +98,8 @@ def records(queues: Sequence[Reader], task: str | None) -> list[dict[str, Any]]:
             query = query.where(steps.c.task == task)
         with connected(queue.place) as connection:
             ActivityRepository(connection, naming=queue.place.mount).require_calls()
-            rows = connection.execute(query).mappings().all()
+            with backend_of(connection).without_jit(connection):
+                rows = connection.execute(query).mappings().all()
         found += [{**row, "result": json.loads(row["result"] or "null")} for row in rows]
     return found
 
