@@ -28,8 +28,8 @@ from sqlalchemy import (
 )
 
 from qstore.activity import ActivityRepository
-from qstore.backends.backend import backend_of
 from qstore.activity.models import UtcDateTime
+from qstore.backends.backend import backend_of
 from qstore.backends.dialects import sql_of
 from qstore.calls.places import Tables, connected, rows_in, stored_name
 from qstore.calls.rows import NO_TEXT, Part, Sql, constant, table
