@@ -60,7 +60,7 @@ def test_a_renamed_step_is_stopped_before_its_effect_and_goes_on_under_the_old_c
     assert app.tasks.status(app.engine, call).attempts == 1
     assert "the step 'pay' is new to this call, but an earlier run went on to 'charge'" in error_of(app, call)
     assert "the code has changed" in error_of(app, call)
-    assert "outside a step" in error_of(app, call)
+    assert "outside a step: retry the call in a worker whose task has strict_replay=False" in error_of(app, call)
 
     app.tasks.retry(app.engine, call)
     old.drain()
@@ -75,7 +75,7 @@ def test_a_renamed_step_is_stopped_before_its_effect_and_goes_on_under_the_old_c
         ("new a b nap", "dead", []),
         ("a new b nap", "dead", []),
         ("a nap2 b nap", "dead", []),
-        ("a nap new", "dead", []),
+        ("a nap new", "succeeded", ["new"]),  # the sleep leads back to the earlier path
         ("a b nap new", "succeeded", ["new"]),
         ("b a nap new", "succeeded", ["new"]),
         ("a b nap2", "succeeded", []),
@@ -96,6 +96,22 @@ def test_the_option_also_protects_a_call_that_was_asleep_when_it_was_turned_on(a
     pass_sleeps(deploy(app, names))
     assert state_of(app, call) == state
     assert app.calls == ["a", "b", *new_effects]
+
+
+def test_a_step_before_a_sleep_can_depend_on_its_own_effect(each_app):
+    app = each_app
+
+    async def order(flow):
+        if "charge" not in app.calls:
+            await flow.run("charge", app.calls.append, "charge")
+        await flow.sleep("time to cancel", 60)
+        await flow.run("ship", app.calls.append, "ship")
+
+    call = send_strict(app, order)
+    pass_sleeps(app)
+
+    assert app.calls == ["charge", "ship"]
+    assert state_of(app, call) == "succeeded"
 
 
 def test_a_cleanup_that_sleeps_does_not_stop_the_next_run(app):

@@ -50,13 +50,16 @@ class StrictReplay:
         """Of the steps that this run has passed, the step that has started last."""
         self._is_on_detour = False
         """Whether the task has handled an error of its own since that step."""
-        self._place = ""
+        self._last_wait_at = 0.0
+        """When the newest of the sleeps and waits that this run has passed began."""
 
     @property
     def place(self) -> str | None:
         """The place to store with the current step."""
+        if self._is_on_detour:
+            return _DETOUR
         is_in_other_task = self._runner is not None and asyncio.current_task() is not self._runner
-        return None if is_in_other_task and not self._is_on_detour else self._place
+        return None if is_in_other_task else _place_after(self._newest)
 
     def reach(self, name: str, *, handles_own_error: bool) -> None:
         """Note that the run has reached a step, sleep or wait. Raises StepMisuse if it is new and displaces a step.
@@ -72,17 +75,17 @@ class StrictReplay:
             if not was_cleanup:
                 self._newest = previous
             self._is_on_detour = False
+        if _is_wait(previous):
+            self._last_wait_at = max(self._last_wait_at, previous.started_at)
         if handles_own_error:
             self._is_on_detour = True
-        if self._is_on_detour:
-            self._place = _DETOUR
+        if self._is_on_detour or name in stored:
             return
-        self._place = sha256(self._newest.name.encode()).hexdigest()[:12]
-        if name in stored:
-            return
-        for step in (*self._steps_by_place.get(self._place, ()), *self._skipped_steps_without_place):
-            # If a retry has called a failed step again, its new outcome can lead to other steps.
-            is_outdated = step.started_at <= self._newest.started_at
+        # A run that passes a later step, sleep or wait is on the earlier path again. And if a retry has called a failed
+        # step again, its new outcome can lead to other steps.
+        passed_until = max(self._newest.started_at, self._last_wait_at)
+        for step in (*self._steps_by_place.get(_place_after(self._newest), ()), *self._skipped_steps_without_place):
+            is_outdated = step.started_at <= passed_until
             if not is_outdated and step.name not in self._seen:
                 raise _other_path(name, step.name)
 
@@ -101,7 +104,7 @@ class StrictReplay:
         """The steps without a place that precede a sleep or wait, if this run reached neither before a new step."""
         stored = self._checkpoints.stored.values()
         skipped = [step for step in stored if step.name not in self._seen and not step.is_marker]
-        last_wait = max((step.started_at for step in skipped if step.kind not in _OUTCOMES + _FAILURES), default=0)
+        last_wait = max((step.started_at for step in skipped if _is_wait(step)), default=0)
         earlier = [step for step in skipped if step.kind in _OUTCOMES and step.started_at < last_wait]
         return sorted((step for step in earlier if _place_of(step) is None), key=attrgetter("started_at"))
 
@@ -111,6 +114,15 @@ def with_place(step: Checkpoint, place: str | None) -> Checkpoint:
     if place is None:
         return step
     return step._replace(result=f'{{"place": "{place}", ' + (step.result or "").removeprefix("{"))
+
+
+def _is_wait(step: Checkpoint) -> bool:
+    """Whether a checkpoint is that of a sleep or wait."""
+    return step.kind not in _OUTCOMES and step.kind not in _FAILURES and not step.is_marker
+
+
+def _place_after(step: Checkpoint) -> str:
+    return sha256(step.name.encode()).hexdigest()[:12]
 
 
 def _place_of(step: Checkpoint) -> str | None:
@@ -123,5 +135,6 @@ def _other_path(new: str, stored: str) -> StepMisuse:
         f"strict_replay: the step {short_repr(new)} is new to this call, but an earlier run went on to"
         f" {short_repr(stored)} here. Either the code has changed: retry the call under the code that stored its steps."
         " A cancellation needs that code too, for the undos."
-        " Or the task depends on a value that it reads outside a step: read it in a step"
+        " Or the task depends on a value that it reads outside a step: retry the call in a worker whose task has"
+        " strict_replay=False, and read the value in a step in the next version of the workflow"
     )
