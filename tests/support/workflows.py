@@ -1,9 +1,11 @@
 """Lets a test write a workflow once, as a coroutine function. A sync application runs it without an event loop."""
 
+import asyncio
 from types import SimpleNamespace
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only, greenlet_spawn
 
 from qstore import steps
 from tests.support.application import Note
@@ -79,3 +81,22 @@ def pass_sleeps(app, count=1):
 
 def state_of(app, call):
     return app.tasks.status(app.engine, call).state
+
+
+def in_session(app, action):
+    """Call a sync function with a session that is never committed. In an async application, it is an AsyncSession."""
+    if not app.is_async:
+        with app.sessions() as session:
+            return action(session)
+
+    async def run():
+        async with app.async_engine() as engine, AsyncSession(engine) as session:
+            return await greenlet_spawn(action, session)
+
+    return asyncio.run(run())
+
+
+def drain_in(app, session, **options):
+    """Call `tasks.drain` inside an action of `in_session`."""
+    result = app.tasks.drain(session, **options)
+    return await_only(result) if app.is_async else result

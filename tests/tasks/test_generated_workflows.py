@@ -12,9 +12,10 @@ from sqlalchemy.util import await_only
 import qstore
 from qstore import steps
 from qstore.worker.outcomes import Interrupted, LeaseLost
-from tests.support.application import Note, message
+from tests.support.application import Note, message, notes_in
+from tests.support.marks import POSTGRESQL, exhaustive
 from tests.support.seeds import seed_of
-from tests.support.workflows import workflow
+from tests.support.workflows import drain_in, in_session, workflow
 from tests.tasks.defining import locked
 from tests.tasks.generated_workflows import ERRORS, Interpreter, Moment, Undisturbed, random_program
 
@@ -117,3 +118,42 @@ def test_a_disturbed_workflow_has_the_effects_of_one_undisturbed_run(each_app, s
         assert (status.state, status.error if status.state == "dead" else None) == expected.end
         assert run.cancellations == ([True, False] if expected.cancel_at else [])
     assert any(row.endswith("undone") for row in rows)
+
+
+class InTest(Disturbed):
+    """Runs a program without disturbances."""
+
+    def _work(self, name, step):
+        qstore.current_session().add(Note(text=name))
+        self.call_service(name, step)
+        return name
+
+
+def result_of_drain(app, name, program, *, replay):
+    """Return the effects, the rows and the error of a program that `tasks.drain` runs. The session is rolled back."""
+    run = InTest(app.next_release(), None, name, program, None, is_strict=True)
+    errors = []
+
+    def drain(session):
+        try:
+            drain_in(run.app, session, replay=replay)
+        except ERRORS as error:
+            errors.append(repr(error))
+        return notes_in(session.sync_session if app.is_async else session)
+
+    rows = in_session(run.app, drain)
+    app.queue("default").delete(run.call.id)
+    return run.effects, rows, errors
+
+
+@pytest.mark.parametrize("each_app", ["sqlite", "async sqlite", exhaustive(POSTGRESQL)], indirect=True)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_workflow_has_the_same_results_in_a_test_with_replays(each_app, seed):
+    for number in range(PROGRAMS):
+        name = f"program {number}"
+        program = random_program(random.Random(f"{seed} {number}"))
+
+        without = result_of_drain(each_app, name, program, replay=False)
+
+        assert result_of_drain(each_app, name, program, replay=True) == without
+        assert without[0] == Undisturbed(name, program).effects[: len(without[0])]

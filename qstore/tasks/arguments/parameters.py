@@ -58,6 +58,9 @@ _PLAIN_TYPES = (str, int, bool)
 _LONGEST_PLAIN = 2**20
 """A longer text takes the full check, which enforces the limit on the size of arguments."""
 
+ResultTypes = dict[tuple[int, str, object], "Parameters"]
+"""The encoders of results, by a function's globals, name and annotation. The function itself could hold a closure."""
+
 
 class Parameters:
     """Encodes and decodes the arguments and the result of a function, by its annotations.
@@ -276,11 +279,11 @@ class Parameters:
         return to_jsonable_python(self.all[name].default, fallback=str)
 
     @staticmethod
-    def of_result(function: Callable[..., Any]) -> Parameters:
+    def of_result(function: Callable[..., Any], known: ResultTypes | None = None) -> Parameters:
         """Return a `Parameters` that encodes the results of any callable, such as a step, by its return annotation.
 
         This looks through decorators, `partial` and bound methods. The result of a class is an instance of that class.
-        Without an annotation, the type is `Any`.
+        Without an annotation, the type is `Any`. `known` caches the results, because resolving an annotation is slow.
         """
         inner = function
         if hasattr(function, "__wrapped__"):
@@ -288,21 +291,17 @@ class Parameters:
         while isinstance(inner, partial):
             inner = inspect.unwrap(inner.func)
         inner = getattr(inner, "__func__", inner)
-        hint = inner if isinstance(inner, type) else Any
         annotation = return_annotation(inner) if inspect.isfunction(inner) else Parameter.empty
-        if annotation is not Parameter.empty:
-            if annotation is None or type(annotation) is type:  # there is no name to resolve
-                return _returning(inner.__name__, annotation)
-            try:
-                holder = SimpleNamespace(__annotations__={RESULT: annotation})
-                hint = get_type_hints(holder, inner.__globals__, include_extras=True)[RESULT]
-            except UNRESOLVED as error:
-                raise _unresolved(RESULT, inner.__name__, error) from error
-        name = getattr(inner, "__name__", "the step")
-        try:
-            return _returning(name, hint)
-        except TypeError:  # `Annotated` can have values without a hash
-            return _returning.__wrapped__(name, hint)  # without the cache
+        if annotation is Parameter.empty:
+            return _returning(getattr(inner, "__name__", "the step"), inner if isinstance(inner, type) else Any)
+        if annotation is None or type(annotation) is type:  # there is no name to resolve
+            return _returning(inner.__name__, annotation)
+        if known is None or not _has_hash(annotation):
+            return _resolved_result(inner, annotation)
+        key = id(inner.__globals__), inner.__name__, annotation
+        if key not in known:
+            known[key] = _resolved_result(inner, annotation)
+        return known[key]
 
     def encode_result(self, value: Any) -> bytes:
         """Return the JSON of a return value. InvalidInput if it would not arrive as it is."""
@@ -441,6 +440,27 @@ def _unresolved(name: str, function: str, error: Exception) -> InvalidInput:
     reason = str(error).partition("\n")[0]
     advice = "Import or define the type at the top level of its module, and not under TYPE_CHECKING"
     return InvalidInput(name, f"its type in {function} cannot be resolved: {reason}. {advice}")
+
+
+def _resolved_result(function: Any, annotation: object) -> Parameters:
+    """Return the `Parameters` for the result of a function, whose return annotation can have names in quotes."""
+    try:
+        holder = SimpleNamespace(__annotations__={RESULT: annotation})
+        hint = get_type_hints(holder, function.__globals__, include_extras=True)[RESULT]
+    except UNRESOLVED as error:
+        raise _unresolved(RESULT, function.__name__, error) from error
+    if _has_hash(hint):
+        return _returning(function.__name__, hint)
+    return _returning.__wrapped__(function.__name__, hint)  # without the cache
+
+
+def _has_hash(annotation: object) -> bool:
+    """Whether an annotation can be the key of a cache. `Annotated` can have values without a hash."""
+    try:
+        hash(annotation)
+    except TypeError:
+        return False
+    return True
 
 
 @lru_cache(1000)

@@ -86,6 +86,8 @@ class RunningCall:
     """The context variables that middleware has set, for `on_failure` in a worker."""
     commit_in_test: Callable[[], None] | None = None
     """Only in `tasks.drain`: ends the savepoint that stands for the task's transaction."""
+    replays_in_test: bool = False
+    """Only in `tasks.drain`: whether each new sleep ends the run."""
     history: float | None = STORED_FOR
     """Seconds for which the activity store keeps the call after its success."""
     step_log: StepLog | None = None
@@ -217,6 +219,7 @@ class RunningCall:
                 self.task.other_groups(self.stored.group),
                 self.task.tasks.payload_limit,
                 is_strict=self.task.strict_replay,
+                replays_in_test=self.replays_in_test,
                 runner=self._runner,
             )
             self.has_steps = True

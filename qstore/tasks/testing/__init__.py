@@ -92,12 +92,14 @@ def sent(tasks: Catalog, bind: CallerTransaction) -> list[SentCall]:
     return calls
 
 
-def drain(tasks: Catalog, session: Session, task_session: object, around: Around | None, *, time_out: bool) -> int:
+def drain(
+    tasks: Catalog, session: Session, task_session: object, around: Around | None, *, time_out: bool, replay: bool
+) -> int:
     """Implement `Tasks.drain`: run the waiting calls, and then those that they send. Returns the successes.
 
     `task_session` is the session that tasks get: `session` itself, or its AsyncSession. A call that has to wait is
     parked, and holds back its group. When nothing else can run, the parked calls are woken, and with `time_out` their
-    waits for signals time out once.
+    waits for signals time out once. With `replay`, a task runs again after each new sleep.
     """
     successes = 0
     last_ids = dict[str, int]()  # for each queue, the last message that has been added to `pending`
@@ -127,7 +129,7 @@ def drain(tasks: Catalog, session: Session, task_session: object, around: Around
                 continue
             session.expire_all()
             try:
-                successes += _run(tasks, stores, session, task_session, around, entry)
+                successes += _run(tasks, stores, session, task_session, around, entry, replay=replay)
             except Dropped as dropped:
                 _drop(stores, entry, dropped)
             except Replay:  # the task has to run again at once
@@ -221,7 +223,14 @@ def _waiting(tasks: Catalog, bind: CallerTransaction, last_ids: dict[str, int]) 
 
 
 def _run(
-    tasks: Catalog, stores: CallStores, session: Session, task_session: object, around: Around | None, entry: _Entry
+    tasks: Catalog,
+    stores: CallStores,
+    session: Session,
+    task_session: object,
+    around: Around | None,
+    entry: _Entry,
+    *,
+    replay: bool,
 ) -> bool:
     """Run one call as a worker would, but with savepoints in place of commits.
 
@@ -251,6 +260,7 @@ def _run(
     connection = session.connection(bind_arguments={"clause": write_for(tasks.stores.naming)})
     savepoints = Savepoints(session, connection, atomic=atomic, has_watches=tasks.has_watches)
     call.commit_in_test = savepoints.commit_for_worker
+    call.replays_in_test = replay
     with (
         savepoints.in_place_of_commits(),
         in_each_app_context(session),
