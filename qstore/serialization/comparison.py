@@ -14,6 +14,7 @@ from pydantic import BaseModel
 from typing_extensions import is_typeddict
 
 from qstore.serialization.losses import SECRETS, Loss
+from qstore.serialization.rows import converted_fields, is_table_model
 
 _EXPECTED = "expected a value that arrives as it was sent, found"
 _CHANGED = Loss(
@@ -113,8 +114,9 @@ class Comparison:
             names = [name for name in names if not _is_untyped(declared[name], inherited.get(name))]
         elif loss := self._of_extras(sent.model_extra or {}, arrived.model_extra or {}):
             return loss
+        values = _expected_values(sent, arrived) if is_table_model(type(sent)) else vars(sent)
         if loss := self._of_fields(
-            (name, declared[name].annotation, vars(sent).get(name), vars(arrived).get(name)) for name in names
+            (name, declared[name].annotation, values.get(name), vars(arrived).get(name)) for name in names
         ):
             return loss
         # pydantic documents `__pydantic_private__`, and has no other way to list the values of private attributes.
@@ -164,6 +166,12 @@ class Comparison:
             if sent is not arrived and (loss := self.difference(sent, arrived)):
                 return loss.under(key)
         return None
+
+
+def _expected_values(row: BaseModel, arrived: BaseModel) -> dict[str, Any]:
+    """Return the values of a row. It validates nothing, so it can have text for a date, which may arrive as a date."""
+    converted = converted_fields(row)
+    return vars(row) | {name: value for name, value in converted.items() if equal(value, vars(arrived).get(name))}
 
 
 def _can_have_any(annotation: object) -> bool:

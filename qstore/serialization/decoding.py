@@ -10,6 +10,7 @@ from typing import Any, Never, TypeVar
 from pydantic import JsonValue, TypeAdapter, ValidationError
 
 from qstore.errors import UndecodablePayload
+from qstore.serialization.rows import convert_rows, has_table_model
 
 T = TypeVar("T")
 
@@ -36,6 +37,8 @@ def read(raw: bytes | str, adapter: TypeAdapter[T]) -> T:
     if extra := getattr(value, "__pydantic_extra__", None):  # documented, and faster than the property `model_extra`
         for name in type(value).model_computed_fields:  # the JSON has them, but they are no additional fields
             extra.pop(name, None)
+    if has_table_model(adapter):
+        convert_rows(value)
     result: T = value
     return result
 

@@ -1,14 +1,20 @@
-"""A commit expires a SQLModel row, and pydantic would then write it as `{}`."""
+"""The rows of SQLModel validate nothing, and pydantic writes only their loaded attributes."""
 
 from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum, StrEnum
 from typing import Annotated, Any
+from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, PlainSerializer, PlainValidator, computed_field
-from sqlalchemy import MetaData, create_engine
+from sqlalchemy import JSON, MetaData, PickleType, create_engine, func
 from sqlalchemy.orm import Session
 
 import qstore
+from qstore import steps
+from qstore.serialization import rows
 
 pytest.importorskip("sqlmodel", reason="the extra test-all contains it")
 
@@ -38,6 +44,46 @@ class Tag(SQLModel, table=True):
         return self.name.title()
 
 
+class Status(StrEnum):
+    PAID = "paid"
+
+
+class Size(Enum):
+    SMALL = 1
+
+
+class Address(BaseModel):
+    city: str
+
+
+class Parcel(SQLModel, table=True):
+    id: int = Field(default=1, primary_key=True)
+    day: date | None = None
+    moment: datetime | None = None
+    hour: time | None = None
+    delay: timedelta | None = None
+    price: Decimal | None = None
+    code: UUID | None = None
+    label: bytes | None = None
+    status: Status | None = None
+    size: Size | None = None
+    days: list[date] | None = Field(default=None, sa_type=PickleType)
+    statuses: list[Status] | None = Field(default=None, sa_type=PickleType)
+    sender: Address | None = Field(default=None, sa_type=PickleType)
+    receiver: Address | None = Field(default=None, sa_type=JSON)
+    codes: list[UUID] | None = Field(default=None, sa_type=JSON)
+
+
+class Article(SQLModel, table=True):
+    id: int = Field(primary_key=True)
+    title: str
+    updated_at: datetime | None = Field(default=None, sa_column_kwargs={"onupdate": func.now()})
+
+
+class Delivery(BaseModel):
+    parcels: list[Parcel]
+
+
 class Offer(BaseModel):
     product: Product
 
@@ -58,6 +104,22 @@ tasks = qstore.Tasks(metadata, prefix="tasks_")
 
 @tasks.task
 def advertise(offer: Offer) -> None: ...
+
+
+delivered: list[Parcel] = []
+
+
+@tasks.task
+def deliver(delivery: Delivery) -> None:
+    delivered.extend(delivery.parcels)
+
+
+@tasks.task(atomic=False)
+def pack() -> None:
+    def load() -> Delivery:
+        return Delivery(parcels=[delivered.pop()])
+
+    delivered.extend(steps.run("load", load).parcels)
 
 
 @pytest.fixture
@@ -197,3 +259,131 @@ def test_a_value_that_contains_itself_is_still_refused(session):
     loop.append(loop)
     with pytest.raises(qstore.InvalidInput, match="Circular reference"):
         as_received(session, Note.model_validate({"loop": loop}))
+
+
+DAY = date(2026, 5, 4)
+
+FIELDS: dict[str, Any] = {
+    "day": DAY,
+    "moment": datetime(2026, 5, 4, 12, tzinfo=UTC),
+    "hour": time(12, 30),
+    "delay": timedelta(hours=2),
+    "price": Decimal("1.10"),
+    "code": UUID(int=7),
+    "label": b"fragile",
+    "status": Status.PAID,
+    "size": Size.SMALL,
+    "days": [DAY],
+    "statuses": [Status.PAID],
+    "sender": Address(city="Oslo"),
+}
+
+
+def through_key(session, row):
+    parcels = stores.localkv(session).typed(Parcel)
+    parcels.put("one", row)
+    return parcels.get("one")
+
+
+def through_cache(session, row):
+    parcels = stores.localkv(session.bind).cache("parcels", dict[str, list[Parcel]], ttl=60)
+    parcels.put("all", {"today": [row]})
+    cached = parcels.get("all")
+    assert cached is not None
+    return cached["today"][0]
+
+
+def through_topic(session, row):
+    topic = stores.localkv(session.bind).topic("parcels", Parcel)
+    topic.publish(row)
+    [entry] = topic.subscribe(after=0, wait=0)
+    return entry.value
+
+
+def through_transport(session, row):
+    transport = stores.transport(session, event_type=Parcel)
+    transport.publish("shop", row)
+    lease = transport.claim("worker", 60)
+    assert lease is not None
+    return lease.event
+
+
+def through_argument(session, row):
+    deliver.send(session, Delivery(parcels=[row]))
+    tasks.drain(session)
+    return delivered.pop()
+
+
+def through_step(session, row):
+    delivered.append(row)
+    pack.send(session)
+    tasks.drain(session)
+    return delivered.pop()
+
+
+@pytest.mark.parametrize(
+    "through", [through_key, through_cache, through_topic, through_transport, through_argument, through_step]
+)
+def test_a_row_arrives_with_its_declared_types(session, through):
+    arrived = through(session, Parcel(**FIELDS))
+    assert {name: getattr(arrived, name) for name in FIELDS} == FIELDS
+    assert arrived.status is Status.PAID
+    assert arrived.statuses[0] is Status.PAID
+
+
+def test_a_loaded_row_arrives_with_its_enum(session):
+    session.add(Parcel(status=Status.PAID))
+    session.commit()
+    arrived = through_key(session, session.get(Parcel, 1))
+    assert arrived.status is Status.PAID
+    assert arrived.day is None
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+@pytest.mark.parametrize(
+    ("name", "sent", "expected"),
+    [
+        ("day", "2026-05-04", DAY),
+        ("day", "soon", "soon"),
+        ("price", 1.1, Decimal("1.1")),
+        ("id", "5", "5"),
+        ("receiver", {"city": "Oslo"}, {"city": "Oslo"}),
+        ("codes", [str(UUID(int=7))], [str(UUID(int=7))]),
+    ],
+)
+def test_a_row_can_have_values_of_other_types_than_it_declares(session, name, sent, expected):
+    arrived = through_key(session, Parcel(**{name: sent}))
+    assert getattr(arrived, name) == expected
+
+
+def test_a_relationship_is_not_stored(session, pear):
+    assert pear.shelf.id == 7
+    products = stores.localkv(session).typed(Product)
+    products.put("pear", pear)
+    arrived = products.get("pear")
+    assert arrived is not None
+    assert arrived.shelf is None
+
+
+def test_a_partly_loaded_row_is_stored_with_one_warning_for_its_class(session, caplog):
+    article = Article(id=1, title="Draft")
+    articles = stores.localkv(session).typed(Article)
+    session.add(article)
+    session.flush()
+    articles.put("1", article)
+    assert not caplog.messages
+    article.title = "Final"
+    session.flush()
+    articles.put("1", article)
+    assert as_received(session, article) == {"id": 1, "title": "Final"}
+    [warning] = caplog.messages
+    assert "Article" in warning
+    assert "['updated_at']" in warning
+
+
+def test_values_without_rows_or_empty_dicts_are_not_searched(session, monkeypatch):
+    searched: list[Any] = []
+    monkeypatch.setattr(rows, "_rows_in", searched.append)
+    stores.localqueue(session).send(Note.model_validate({"items": [{"id": 1}]}))
+    stores.transport(session).publish("shop", qstore.Event(kind="new", data={"items": [{"id": 1}]}))
+    assert not searched

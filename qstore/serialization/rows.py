@@ -1,0 +1,140 @@
+"""The rows of SQLModel, which differ from other models in two ways.
+
+pydantic writes only their loaded attributes, so an expired row becomes `{}`. And they validate nothing, so a date is
+read back as text.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections import deque
+from contextlib import suppress
+from dataclasses import fields, is_dataclass
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
+from types import NoneType
+from typing import Any
+from uuid import UUID
+
+from pydantic import BaseModel, PydanticUserError, TypeAdapter
+from sqlalchemy import JSON, inspect
+
+from qstore.errors import InvalidInput
+
+_log = logging.getLogger("qstore")
+
+_NOT_IN_JSON = (bytes, date, time, timedelta, Decimal, UUID, Enum, BaseModel)
+
+_JSON_SCALARS = frozenset({str, int, float, bool, NoneType})
+
+_COLLECTIONS = (list, tuple, set, frozenset, deque)
+
+_warned_classes: set[type] = set()
+
+
+@lru_cache(maxsize=1000)
+def has_table_model(kind: TypeAdapter[Any] | type) -> bool:
+    """Whether a type names a table model at any depth. True if that is unknown."""
+    schema = kind.core_schema if isinstance(kind, TypeAdapter) else getattr(kind, "__pydantic_core_schema__", {})
+    if not isinstance(schema, dict):  # pydantic has not built the schema yet
+        return True
+    return any(isinstance(part, type) and is_table_model(part) for part in _parts_of(schema))
+
+
+@lru_cache(maxsize=1000)
+def is_table_model(kind: type) -> bool:
+    """Whether the instances of a class are rows."""
+    return issubclass(kind, BaseModel) and inspect(kind, raiseerr=False) is not None
+
+
+def check_rows(field: str, value: Any) -> None:
+    """Raise InvalidInput, for the argument `field`, if a value has an expired row. Warn of a partly loaded row."""
+    for row in _rows_in(value):
+        kind: type = type(row)
+        missing = _written_fields(kind) - vars(row).keys()
+        state = inspect(row, raiseerr=False) if missing else None  # a `model_copy` expires, but keeps its values
+        if state is None:
+            continue
+        if state.expired:
+            found = f"found an expired {kind.__name__}, as after a commit"
+            advice = "Call session.refresh(row) first, or create the session with expire_on_commit=False"
+            raise InvalidInput(field, f"expected a row whose attributes are loaded, {found}. {advice}")
+        if state.has_identity and kind not in _warned_classes:
+            _warned_classes.add(kind)
+            advice = f"Call session.refresh(row, {sorted(missing)}) first"
+            _log.warning("a row of %s has unloaded attributes, which are not stored. %s", kind.__name__, advice)
+
+
+def convert_rows(value: Any) -> None:
+    """Give the fields of the rows in a decoded value their declared types."""
+    for row in _rows_in(value):
+        if inspect(row).transient:  # a validator can also return a row of the application's session
+            vars(row).update(converted_fields(row))
+
+
+def converted_fields(row: BaseModel) -> dict[str, Any]:
+    """Return those fields of a row that stand for dates, enums and the like, converted to their declared types."""
+    converted = {}
+    for name, adapter in _field_adapters(type(row)).items():
+        with suppress(ValueError, TypeError):  # a row can hold a value of any type
+            value = adapter.validator.validate_python(vars(row).get(name))
+            if any(isinstance(part, _NOT_IN_JSON) for part in _parts_of(value)):
+                converted[name] = value
+    return converted
+
+
+def _rows_in(value: Any) -> list[Any]:
+    return [part for part in _parts_of(value) if is_table_model(part.__class__)]
+
+
+def _parts_of(value: Any) -> list[Any]:
+    """Return a value and its parts, except collections and JSON's scalars. Nothing if SQLModel is not imported."""
+    parts = [value] if "sqlmodel" in sys.modules else []
+    found = []
+    seen: set[int] = set()
+    for part in parts:  # the loop adds the parts of each part
+        kind: type = type(part)
+        if kind in _JSON_SCALARS or id(part) in seen:
+            continue
+        seen.add(id(part))
+        if isinstance(part, dict):
+            parts += part.values()
+        elif isinstance(part, _COLLECTIONS):
+            parts += part
+        else:
+            found.append(part)
+            if names := _written_fields(kind):
+                parts += map(vars(part).get, names)  # `getattr` would load a row, or warn of a deprecated field
+            for name in _other_attributes(kind):
+                parts.append(getattr(part, name, None))
+    return found
+
+
+@lru_cache(maxsize=1000)
+def _field_adapters(kind: type[BaseModel]) -> dict[str, TypeAdapter[Any]]:
+    """Omits JSON columns: the database also returns their values unconverted."""
+    columns = inspect(kind, raiseerr=True).columns
+    adapters: dict[str, TypeAdapter[Any]] = {}
+    for name, field in kind.model_fields.items():
+        if name not in columns or not isinstance(columns[name].type, JSON):
+            with suppress(PydanticUserError):  # a type that pydantic does not know
+                adapters[name] = TypeAdapter(field.annotation or Any)
+    return adapters
+
+
+@lru_cache(maxsize=1000)
+def _written_fields(kind: type) -> frozenset[str]:
+    """Return the names of the declared fields in the JSON of a model."""
+    declared = kind.model_fields if issubclass(kind, BaseModel) else {}
+    return frozenset(name for name, field in declared.items() if not field.exclude)
+
+
+@lru_cache(maxsize=1000)
+def _other_attributes(kind: type) -> list[str]:
+    """Return the attribute with a model's additional fields, or the names of a dataclass's fields."""
+    if is_dataclass(kind) and inspect(kind, raiseerr=False) is None:  # pydantic itself loads a mapped dataclass
+        return [field.name for field in fields(kind)]
+    return ["__pydantic_extra__"] if issubclass(kind, BaseModel) else []
