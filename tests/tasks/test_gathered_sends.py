@@ -4,7 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager, contextmanager
 
 import pytest
-from sqlalchemy import NullPool, event, select
+from sqlalchemy import AsyncAdaptedQueuePool, NullPool, event, select
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 import qstore
@@ -191,6 +191,47 @@ def test_the_running_send_does_not_reopen_a_closed_session(app):
     asyncio.run(request())
     app.drain()
     assert app.calls == ["later"]
+
+
+def test_a_send_that_was_still_connecting_does_not_reopen_a_closed_session(app):
+    record = app.recorder()
+
+    async def request():
+        engine = create_async_engine(async_url(app.engine.url), poolclass=AsyncAdaptedQueuePool, pool_pre_ping=True)
+        await record.options(unique="eve").send(engine, "eve")
+        is_sending = asyncio.Event()
+        event.listen(engine.sync_engine, "before_cursor_execute", lambda *_: is_sending.set())
+        async with AsyncSession(engine) as session:
+            unique_sends = (record.options(unique=name).send(session, name) for name in ("ada", "bob"))
+            sends = asyncio.gather(*unique_sends, return_exceptions=True)
+            await is_sending.wait()
+        await sends
+        assert isinstance(engine.pool, AsyncAdaptedQueuePool)
+        in_use = engine.pool.checkedout()
+        await session.close()
+        await engine.dispose()
+        return in_use
+
+    assert asyncio.run(request()) == 0
+    app.drain()
+    assert app.calls == ["eve"]
+
+
+def test_sends_can_be_gathered_while_a_listener_prepares_the_transaction(app):
+    record = app.recorder()
+
+    def prepare(session, transaction, connection):
+        connection.execute(select(1))
+
+    async def request():
+        async with app.async_engine() as engine, AsyncSession(engine) as session:
+            await record.send(engine, 0)  # leaves a connection in the pool
+            event.listen(session.sync_session, "after_begin", prepare)
+            await asyncio.gather(record.send(session, 1), record.send(session, 2))
+            await session.commit()
+
+    asyncio.run(request())
+    assert app.drain() == 3
 
 
 def test_a_commit_that_is_cancelled_while_it_waits_leaves_nothing_in_the_pool(app):
