@@ -18,6 +18,8 @@ from qstore.formats.naming import NATIVE, Naming
 from qstore.migrate.id_sequences import IdSequence, sequence_behind
 from qstore.migrate.wrong_columns import ADVICE, wrong_columns
 
+_WRONG_COLUMNS = "wrong columns"
+
 
 class Note(NamedTuple):
     """A problem of a store with its remedy, or a repair that was made.
@@ -31,6 +33,11 @@ class Note(NamedTuple):
     remedy: Literal["repair", "upgrade"] | None = None
     problem: str = "not whole"
     """The name under which `doctor` lists the problem."""
+
+    @property
+    def is_beyond_repair(self) -> bool:
+        """Whether this is about wrong columns, which `repair` reports but leaves as they are."""
+        return self.problem == _WRONG_COLUMNS
 
     def __str__(self) -> str:
         sentence = self.what if self.store is None else f"{self.store}: {self.what}"
@@ -87,7 +94,7 @@ def fault_of_columns(connection: Connection, naming: Naming, format: Format) -> 
     if not columns:
         return None
     what = f"operations can fail or give wrong results, because {', '.join(columns)}; {ADVICE}"
-    return Note(naming, format.store, what, problem="wrong columns")
+    return Note(naming, format.store, what, problem=_WRONG_COLUMNS)
 
 
 def _describe_used_ids(sequence: IdSequence) -> str:

@@ -7,6 +7,7 @@ from sqlalchemy import MetaData, inspect
 
 import qstore
 from qstore import FormatError, Naming, migrate
+from tests.support.cli_runner import run
 from tests.support.manual import ROOT, blocks_of
 from tests.support.postgres_schema import catalog, execute
 
@@ -98,6 +99,19 @@ def test_a_store_with_a_wrong_column_is_still_completed_and_opens(url, engine, s
     assert done == "localkv: created qstore_localkv_idx_kv_expires"
     assert left.startswith("localkv: not repaired: ")
     assert stores.localkv(engine).get("key") == b"value"
+
+
+@pytest.mark.parametrize("options", [[], ["--json"]], ids=["text", "json"])
+def test_the_command_repair_exits_with_1_after_it_has_repaired_the_rest(url, engine, stores, options):
+    place = engine.url.render_as_string(hide_password=False)
+    run("repair", place, *options, code=0)
+    alter(url, "orders_transport_messages.seq", "DROP DEFAULT")
+    execute(url, "DROP INDEX qstore_localkv_idx_kv_expires")
+
+    output = run("repair", place, *options, code=1)
+
+    assert "not repaired: " in output
+    assert "created qstore_localkv_idx_kv_expires" in output
 
 
 def test_a_column_that_makes_the_queries_fail_is_named(url, engine, stores):
