@@ -90,6 +90,15 @@ def a_list(engine: Engine) -> None:
     tasks.task(timeout=1)(ship).send(engine, [1], "1")  # type: ignore[call-overload]
 
 
+async def a_model_in_an_async_session(session: AsyncSession) -> None:
+    """pyrefly needs the comment that the manual names."""
+
+    def ship(mail: Mail) -> None: ...
+
+    await tasks.task(ship).options(delay=5).send(session, Mail())  # pyrefly: ignore[not-async]
+    assert_type(await tasks.task(ship).send_many(session, [{"mail": Mail()}]), list[Sent])
+
+
 def a_model(engine: Engine) -> None:
     def ship(mail: Mail, count: int) -> None: ...
 
