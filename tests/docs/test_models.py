@@ -1,0 +1,28 @@
+"""The page on models runs on SQLite, which has no schemas. Here, its example of a schema runs on a server."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from sqlalchemy import NullPool, create_engine, text
+
+import qstore
+from tests.support import postgres
+from tests.support.manual import DOCS, blocks_of
+
+
+@pytest.mark.postgresql
+def test_the_example_of_prefix_and_schema_stores_keys_in_that_table() -> None:
+    [example] = [block for block in blocks_of(DOCS / "models.md") if "schema=" in block.code]
+    names: dict[str, Any] = {"qstore": qstore}
+    exec(example.code, names)
+    engine = create_engine(postgres.empty_database(), poolclass=NullPool)
+    with engine.begin() as connection:
+        connection.execute(text("CREATE SCHEMA jobs"))
+    names["metadata"].create_all(engine)
+
+    names["billing"].localkv(engine).put("invoice:17", b"paid")
+
+    with engine.connect() as connection:
+        assert connection.scalars(text("SELECT key FROM jobs.billing_localkv_kv")).all() == ["invoice:17"]
