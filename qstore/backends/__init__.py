@@ -1,4 +1,4 @@
-"""The back ends: connections, locks and transactions on SQLite, turso and PostgreSQL, sync and async."""
+"""The back ends: connections, locks and transactions on SQLite, turso, PostgreSQL and MySQL, sync and async."""
 
 from qstore.common.lazy import load_on_use
 

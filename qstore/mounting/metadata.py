@@ -47,8 +47,9 @@ def mount(
             `binds=` names single classes, add the class of each store to `binds=`: `TransportMessage`, `QueueMessage`
             or `KvEntry`.
         prefix: The beginning of all table names: up to 30 ASCII letters, digits and underscores, and no digit first.
-        schema: The schema on PostgreSQL. By default, that of the metadata. A `schema_translate_map` also applies to the
-            stores, so each tenant has queues of its own. For shared queues, name a schema that the map does not change.
+        schema: The schema on PostgreSQL, or the database on MySQL. By default, that of the metadata. A
+            `schema_translate_map` also applies to the stores, so each tenant has queues of its own. For shared queues,
+            name a schema that the map does not change.
         stores: One or several of `"transport"`, `"localkv"`, `"localqueue"` and `"activity"`. By default, the first
             three. With `queues` or `ordered_queues`, the default is the localkv and the activity store.
         queues: The names of localqueues, each with tables of its own. A name has up to 20 lower-case ASCII letters,
