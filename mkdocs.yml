@@ -103,7 +103,7 @@ nav:
           - workflow-details.md
           - schedule-details.md
           - worker-details.md
-          - tool-details.md
+          - dashboard-details.md
   - Development:
       - architecture.md
       - contributing.md
