@@ -1,4 +1,7 @@
-"""Inspect stores from a notebook or a shell. This never writes to them."""
+"""Inspect stores from a notebook or a shell.
+
+A view never writes to the stores. Only `deletions.py` does: it deletes messages for the commands and the dashboard.
+"""
 
 from qstore.explore.activity import Activity
 from qstore.explore.browse import Browse, Count, Counts, Matches, Page

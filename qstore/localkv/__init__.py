@@ -1,4 +1,7 @@
-"""The key-value store, with expiry and an atomic conditional put (`localkv.v1` and `localkv.v2`)."""
+"""The key-value store, with expiry and an atomic conditional put (`localkv.v1` and `localkv.v2`).
+
+Typed values (`typed.py`), locks (`locks.py`), caches (`caches/`) and topics (`topics/`) are built on its keys.
+"""
 
 from qstore.common.lazy import load_on_use
 from qstore.localkv.async_repository import AsyncLocalKvRepository

@@ -1,4 +1,8 @@
-"""Typed tasks and schedules, on top of named queues and the worker."""
+"""Typed tasks, on top of named queues and the worker.
+
+`defining/`, `sending/` and `running/` follow a call from its task to its end. The other parts are workflows (`steps/`),
+schedules (`schedules/`), calls for changed rows (`changes/`), limits, middleware, and helpers for tests (`testing/`).
+"""
 
 from typing import TYPE_CHECKING
 
