@@ -18,3 +18,9 @@ repos:
         language: system
         types: [python]
         pass_filenames: false
+      - id: lint-imports
+        name: lint-imports
+        entry: lint-imports
+        language: system
+        types: [python]
+        pass_filenames: false
