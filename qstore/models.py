@@ -1,4 +1,8 @@
-"""The mapped classes of all stores, for queries with `select()`."""
+"""The mapped classes of all stores in their own SQLite files, for queries with `select()`.
+
+Mounted stores have other table names, and so their own classes. These are attributes of the result of `mount`, such as
+`stores.KvEntry`, or `stores.queue("mails").Message` for a named queue.
+"""
 
 from qstore.activity.models import ActivityAttempt, ActivityPause, ActivityTotal, ActivityWorker
 from qstore.formats.naming import NATIVE
