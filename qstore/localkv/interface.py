@@ -1,4 +1,4 @@
-"""The operations of the key-value store. The modules `sqlite`, `postgresql` and `mysql` implement these functions.
+"""The operations of the key-value store. Each database's folder implements them in its `operations.py`.
 
 Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
 """
@@ -31,6 +31,13 @@ VERSION = """(SELECT nullif(CAST(coalesce(version, '') AS text), 'localkv.v1') F
 If the table has no column `version`, the name means that of `entry`, which must be 'localkv.v1'. The result is then
 NULL. A table that was converted by hand can have NULL in the column, which counts as an empty version.
 """
+
+
+class ByFormat(NamedTuple):
+    """A write for each format. `is_v2` can index it."""
+
+    v1: Statement
+    v2: Statement
 
 
 class KeySize(NamedTuple):
@@ -157,12 +164,6 @@ class LocalKvOperations(Protocol):
 
     def scan_after(self, tx: Transaction, prefix: str, after: bytes, limit: int) -> Items:
         """Return the items whose keys start with a prefix and come after the key `after`, sorted by key."""
-
-
-def variants(text: str) -> tuple[Statement, Statement]:
-    """Return a statement for both formats, indexed by `is_v2`. `<v1>…</v1>` and `<v2>…</v2>` belong to only one."""
-    v1, v2 = (re.sub(rf"<{other}>.*?</{other}>|</?v[12]>", "", text, flags=re.DOTALL) for other in ("v2", "v1"))
-    return Statement(v1), Statement(v2)
 
 
 def not_a_number_error(key: str) -> InvalidInput:

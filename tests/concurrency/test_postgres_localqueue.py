@@ -18,7 +18,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import AsyncLocalQueueRepository, LocalKvRepository, LocalQueueRepository, StaleReceipt
 from qstore.backends.sql import Statement
-from qstore.localkv import postgresql as kv_statements
+from qstore.localkv.postgresql import statements as kv_statements
 from qstore.localqueue.postgresql import statements as queue_statements
 from tests.support import postgres
 from tests.support.awaiting import EventLoop

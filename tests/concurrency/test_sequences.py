@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from qstore.localkv import sqlite as localkv
+from qstore.localkv.sqlite import statements as localkv
 from qstore.localqueue.postgresql import statements as localqueue_on_a_server
 from qstore.localqueue.sqlite import statements as localqueue
 from qstore.transport.postgresql import claims as claims_on_a_server

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from qstore import LocalKvRepository
-from qstore.localkv import sqlite as localkv_on_sqlite
+from qstore.localkv.sqlite import operations as localkv_on_sqlite
 from tests.support import histories
 from tests.support.backends import ManualClock
 from tests.support.made_files import made

@@ -10,7 +10,7 @@ import pytest
 
 from qstore import BackendUnsupported, InvalidInput
 from qstore.formats import FORMATS
-from qstore.localkv.postgresql import delete_expired
+from qstore.localkv.postgresql.operations import delete_expired
 from tests.contract.contents import unchanged
 from tests.contract.filled import WRITES, fill
 from tests.support.backends import (

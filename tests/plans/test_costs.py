@@ -10,7 +10,7 @@ import pytest
 
 from qstore import LocalKvRepository
 from qstore.backends.database.transaction import Transaction
-from qstore.localkv import sqlite as localkv
+from qstore.localkv.sqlite import operations as localkv
 from tests.plans import costs
 from tests.plans.costs import Cost, Operations
 from tests.plans.fresh_process import in_fresh_process

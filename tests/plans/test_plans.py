@@ -16,7 +16,7 @@ import pytest
 from qstore import NATIVE, Naming
 from qstore.backends.sql import BatchStatement, Statement
 from qstore.formats import FORMATS
-from qstore.localkv import sqlite as localkv
+from qstore.localkv.sqlite import statements as localkv
 from qstore.localqueue.sqlite import statements as localqueue
 from qstore.transport.sqlite import statements as transport
 from tests.support.backends import MOUNTED

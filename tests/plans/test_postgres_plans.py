@@ -9,8 +9,8 @@ import psycopg
 import pytest
 
 from qstore.backends.sql import Statement
-from qstore.localkv import postgresql as kv
 from qstore.localkv.interface import NO_END
+from qstore.localkv.postgresql import statements as kv
 from qstore.localqueue.postgresql import statements as queue
 from qstore.localqueue.postgresql.statements import ACK as QUEUE_ACK
 from qstore.transport.postgresql import claims, leases, tidy

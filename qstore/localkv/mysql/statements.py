@@ -12,7 +12,7 @@ from qstore.backends.mysql.sql import by_text, for_update, on_duplicate_key
 from qstore.backends.sql import MYSQL_MILLISECONDS as NOW
 from qstore.backends.sql import BatchStatement, Statement
 from qstore.common.validation import HIGHEST_INTEGER
-from qstore.localkv.interface import variants
+from qstore.localkv.interface import ByFormat
 
 PLACEHOLDER_EXPIRY = -1
 
@@ -36,26 +36,42 @@ EXISTS = Statement(f"SELECT {_IS_LIVE} FROM {{kv}} AS e WHERE e.key = :key")
 GET_MANY = Statement(f"SELECT e.key, value FROM {_LISTED} WHERE {_IS_LIVE}")
 
 # An INSERT without a list of columns fails if the table has the other format.
-ADD_PLACEHOLDER = variants(f"""
-    INSERT INTO {{kv}} VALUES (:key, '', {PLACEHOLDER_EXPIRY}<v2>, ''</v2>) ON DUPLICATE KEY UPDATE `key` = `key`""")
-
-OVERWRITE = variants(
-    "UPDATE {kv} SET value = :value, expires_at = :expires_at<v2>, version = :version</v2> WHERE `key` = :key"
+ADD_PLACEHOLDER = ByFormat(
+    v1=Statement(f"INSERT INTO {{kv}} VALUES (:key, '', {PLACEHOLDER_EXPIRY}) ON DUPLICATE KEY UPDATE `key` = `key`"),
+    v2=Statement(f"""
+        INSERT INTO {{kv}} VALUES (:key, '', {PLACEHOLDER_EXPIRY}, '') ON DUPLICATE KEY UPDATE `key` = `key`"""),
 )
 
+OVERWRITE = ByFormat(
+    v1=Statement("UPDATE {kv} SET value = :value, expires_at = :expires_at WHERE `key` = :key"),
+    v2=Statement("UPDATE {kv} SET value = :value, expires_at = :expires_at, version = :version WHERE `key` = :key"),
+)
+
+_IS_SMALL_COUNTER = "hex(left(value, 19)) REGEXP '^(3[0-9])+$' AND length(value) < 19"
+
 # LAST_INSERT_ID returns the sum without a second statement. In v1, `version` is ambiguous if the table has it too.
-ADD_TO_COUNTER = variants(f"""
-    UPDATE {{kv}} AS e<v1>, (SELECT 1 AS version) AS v1</v1>
-       SET value = last_insert_id(CAST(value AS UNSIGNED) + :by)<v2>, version = :version</v2>
-     WHERE e.key = :key AND {_IS_LIVE}<v1> AND version = 1</v1>
-       AND hex(left(value, 19)) REGEXP '^(3[0-9])+$' AND length(value) < 19""")
+ADD_TO_COUNTER = ByFormat(
+    v1=Statement(f"""
+        UPDATE {{kv}} AS e, (SELECT 1 AS version) AS v1
+           SET value = last_insert_id(CAST(value AS UNSIGNED) + :by)
+         WHERE e.key = :key AND {_IS_LIVE} AND version = 1
+           AND {_IS_SMALL_COUNTER}"""),
+    v2=Statement(f"""
+        UPDATE {{kv}} AS e
+           SET value = last_insert_id(CAST(value AS UNSIGNED) + :by), version = :version
+         WHERE e.key = :key AND {_IS_LIVE}
+           AND {_IS_SMALL_COUNTER}"""),
+)
 
 LARGEST_STEP = 10**18
 """With a step up to this, the sum of `ADD_TO_COUNTER` fits into 64 bits."""
 
 DELETE = Statement("DELETE FROM {kv} WHERE `key` = :key")
 
-TOUCH = variants("UPDATE {kv} SET expires_at = :expires_at<v2>, version = :version</v2> WHERE `key` = :key")
+TOUCH = ByFormat(
+    v1=Statement("UPDATE {kv} SET expires_at = :expires_at WHERE `key` = :key"),
+    v2=Statement("UPDATE {kv} SET expires_at = :expires_at, version = :version WHERE `key` = :key"),
+)
 
 SET_EXPIRY = Statement("UPDATE {kv} SET expires_at = :expires_at WHERE `key` = :key")
 
@@ -103,7 +119,9 @@ def put_sql(*, is_v2: bool, has_row_alias: bool) -> Statement:
     """Return the upsert of one key."""
     expires_at = f"CASE WHEN :ttl IS NOT NULL THEN least({NOW} + CAST(:ttl AS DECIMAL(20)), {HIGHEST_INTEGER}) END"
     upsert = _overwrite_existing(is_v2=is_v2, has_row_alias=has_row_alias)
-    return variants(f"INSERT INTO {{kv}} VALUES (:key, :value, {expires_at}<v2>, :version</v2>) {upsert}")[is_v2]
+    if is_v2:
+        return Statement(f"INSERT INTO {{kv}} VALUES (:key, :value, {expires_at}, :version) {upsert}")
+    return Statement(f"INSERT INTO {{kv}} VALUES (:key, :value, {expires_at}) {upsert}")
 
 
 @cache

@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from qstore.backends.database.transaction import Transaction
 from qstore.formats.naming import MYSQL
-from qstore.localkv import postgresql as postgresql_keys
-from qstore.localkv import sqlite as sqlite_keys
 from qstore.localkv.interface import LocalKvOperations
 from qstore.localkv.mysql import operations as mysql_keys
+from qstore.localkv.postgresql import operations as postgresql_keys
+from qstore.localkv.sqlite import operations as sqlite_keys
 from qstore.localkv.topics import mysql, postgresql, sqlite
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import Statement
 from qstore.common.clock import milliseconds
-from qstore.localkv import sqlite
+from qstore.localkv.sqlite import operations
 from qstore.localkv.topics.layout import head_key, rows_to_append
 
 FILE = Statement("SELECT hex(file) FROM pragma_database_list WHERE name = 'main'")  # a path need not be UTF-8
@@ -20,6 +20,6 @@ def current_schema(tx: Transaction) -> str:
 def append(tx: Transaction, is_v2: bool, topic: str, values: list[bytes], ttl: int) -> None:
     """Add entries to a topic."""
     now = milliseconds(tx.now())
-    stored = sqlite.get_entry(tx, head_key(topic))
+    stored = operations.get_entry(tx, head_key(topic))
     head = None if stored is None else stored[:2]
-    sqlite.put_rows(tx, is_v2, rows_to_append(topic, head, values, ttl, now))
+    operations.put_rows(tx, is_v2, rows_to_append(topic, head, values, ttl, now))

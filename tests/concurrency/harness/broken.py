@@ -11,8 +11,8 @@ from qstore.backends.postgresql.database import PostgreSQLEngineDatabase
 from qstore.backends.sql import SERVER_NOW, Statement
 from qstore.backends.sqlite import file
 from qstore.backends.sqlite.database import OpenedSQLiteDatabase
-from qstore.localkv import postgresql as localkv_on_a_server
-from qstore.localkv import sqlite as localkv_statements
+from qstore.localkv.postgresql import statements as localkv_on_a_server
+from qstore.localkv.sqlite import statements as localkv_statements
 from qstore.localqueue.postgresql import statements as localqueue_on_a_server
 from qstore.localqueue.sqlite import statements as localqueue_statements
 from qstore.transport.postgresql import claims as claims_on_a_server

@@ -1,0 +1,1 @@
+"""The key-value store on PostgreSQL. The repository calls the functions in `operations.py`."""

@@ -1,0 +1,1 @@
+"""The key-value store on SQLite. The repository calls the functions in `operations.py`."""
