@@ -11,7 +11,7 @@ from operator import itemgetter
 
 from qstore.activity import operations, revision
 from qstore.activity.records import Values
-from qstore.backends.database.dialect import Dialect, as_text
+from qstore.backends.database.dialect import Dialect, time_as_text
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.mysql.transaction import on_mysql
 from qstore.backends.sql import BatchStatement, Statement
@@ -85,7 +85,7 @@ def note_worker(tx: Transaction, sql: Dialect, row: Values) -> None:
 def pause(tx: Transaction, sql: Dialect, queue: str, reason: str, target: str) -> None:
     """Pause a queue. A paused queue keeps its `paused_at`. `target`: the name of the database in an error."""
     queue = operations.name_to_pause(tx, sql, queue, target)
-    tx.change(_PAUSE, queue=queue, reason=reason, now=as_text(tx.now()))
+    tx.change(_PAUSE, queue=queue, reason=reason, now=time_as_text(tx.now()))
 
 
 @cache

@@ -113,7 +113,7 @@ def _unindexed(condition: str) -> str:
 @cache
 def _flags_sql(sql: Dialect) -> str:
     """Return the parts of a poll that say what the calls wait for. Each part has one row at most."""
-    nothing = f"{sql.text('NULL')}, {sql.bigint('NULL')} {sql.no_table}"
+    nothing = f"{sql.as_text('NULL')}, {sql.as_bigint('NULL')} {sql.no_table}"
 
     def any_waits(reason: str, order: str = "p.key") -> str:
         # For EXISTS, PostgreSQL could read all rows of the other reasons. With the order, it enters the index.
@@ -175,7 +175,8 @@ class Polls(Table):
         sql = self._sql
         query = f"""
         SELECT DISTINCT kind, p.key FROM {{parked}} AS p
-         WHERE queue = {sql.text(":queue")} AND message_id BETWEEN {sql.bigint(":first")} AND {sql.bigint(":last")}
+         WHERE queue = {sql.as_text(":queue")}
+           AND message_id BETWEEN {sql.as_bigint(":first")} AND {sql.as_bigint(":last")}
            AND {_unindexed(WAITS_FOR_LIMIT)}"""
         return [(task, key) for task, key in self._read(query, queue=queue, first=ids.first, last=ids.last)]
 
@@ -257,7 +258,7 @@ class Polls(Table):
 
     def _in_range(self, label: str, number: int) -> str:
         sql = self._sql
-        return f"BETWEEN {sql.bigint(f':first_{label}{number}')} AND {sql.bigint(f':last_{label}{number}')}"
+        return f"BETWEEN {sql.as_bigint(f':first_{label}{number}')} AND {sql.as_bigint(f':last_{label}{number}')}"
 
     def _range_binds(self, label: str, ranges: Mapping[str, IdRange]) -> dict[str, int]:
         """Return the parameters of `_in_range` for all queues."""
@@ -270,7 +271,7 @@ class Polls(Table):
 
     def _changes_sql(self) -> str:
         sql = self._sql
-        nothing = sql.bigint("NULL")
+        nothing = sql.as_bigint("NULL")
         newest = " UNION ALL ".join(
             f"SELECT 'newest', '{name}', {nothing}, max(message_id), {nothing} FROM {{parked}} WHERE queue = '{name}'"
             for name in self._stores.names

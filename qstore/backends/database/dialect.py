@@ -158,17 +158,17 @@ class Dialect(ABC):
     def json_type(self) -> str:
         """The type of a JSON value in a CAST."""
 
-    def text(self, parameter: str) -> str:
+    def as_text(self, parameter: str) -> str:
         """Return a parameter of the type `text`."""
-        return self.typed(parameter, "text")
+        return self.as_type(parameter, "text")
 
-    def bigint(self, parameter: str) -> str:
+    def as_bigint(self, parameter: str) -> str:
         """Return a parameter of the type `bigint`."""
-        return self.typed(parameter, "bigint")
+        return self.as_type(parameter, "bigint")
 
-    def double(self, parameter: str) -> str:
+    def as_double(self, parameter: str) -> str:
         """Return a parameter of the type `double precision`."""
-        return self.typed(parameter, "double precision")
+        return self.as_type(parameter, "double precision")
 
     def ids_value(self, ids: Iterable[int]) -> list[int] | str:
         """Return the value for `:ids`."""
@@ -214,7 +214,7 @@ class Dialect(ABC):
         return table
 
     @abstractmethod
-    def typed(self, parameter: str, type: str) -> str:
+    def as_type(self, parameter: str, type: str) -> str:
         """Return a parameter with its type, which PostgreSQL cannot always infer."""
 
     @abstractmethod
@@ -328,7 +328,7 @@ class TimesAsParameters(Dialect):
 
     @override
     def minute_binds(self, tx: Transaction) -> dict[str, str]:
-        return {"minute": as_text(tx.now() // 60 * 60)}
+        return {"minute": time_as_text(tx.now() // 60 * 60)}
 
     @override
     def ago(self, parameter: str) -> str:
@@ -336,7 +336,7 @@ class TimesAsParameters(Dialect):
 
     @override
     def ago_value(self, tx: Transaction, seconds: float) -> float | str:
-        return as_text(tx.now() - seconds)
+        return time_as_text(tx.now() - seconds)
 
     @override
     def epoch(self, parameter: str) -> str:
@@ -344,7 +344,7 @@ class TimesAsParameters(Dialect):
 
     @override
     def epoch_value(self, seconds: float | None) -> float | str | None:
-        return None if seconds is None else as_text(seconds)
+        return None if seconds is None else time_as_text(seconds)
 
     @override
     def time(self, parameter: str) -> str:
@@ -370,6 +370,6 @@ def as_datetime(seconds: float) -> datetime:
     return _EPOCH + timedelta(seconds=seconds)
 
 
-def as_text(seconds: float) -> str:
+def time_as_text(seconds: float) -> str:
     """Return the text in which SQLAlchemy stores a time on SQLite."""
     return (_NAIVE_EPOCH + timedelta(0, seconds)).isoformat(" ", "microseconds")

@@ -41,7 +41,7 @@ class MySQLDialect(TimesAsParameters):
     json_type = "CHAR"
 
     @override
-    def typed(self, parameter: str, type: str) -> str:
+    def as_type(self, parameter: str, type: str) -> str:
         return parameter
 
     @override

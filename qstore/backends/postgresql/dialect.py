@@ -49,7 +49,7 @@ class PostgreSQLDialect(ReturningDialect):
     json_type = "JSONB"
 
     @override
-    def typed(self, parameter: str, type: str) -> str:
+    def as_type(self, parameter: str, type: str) -> str:
         return f"CAST({parameter} AS {type})"
 
     @override

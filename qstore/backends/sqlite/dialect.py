@@ -34,7 +34,7 @@ class SQLiteDialect(TimesAsParameters, ReturningDialect):
     json_type = "TEXT"
 
     @override
-    def typed(self, parameter: str, type: str) -> str:
+    def as_type(self, parameter: str, type: str) -> str:
         return f"CAST({parameter} AS {type})"
 
     @override

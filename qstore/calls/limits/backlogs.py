@@ -62,7 +62,7 @@ class Backlogs(Starts):
                  GROUP BY p.key, queue, kind HAVING max(until) > {sql.now}) AS w
           LEFT JOIN rules AS r ON r.kind = w.kind AND {sql.position("w.key", "r.prefix")} = 1
          WHERE r.rate IS NULL OR w.line <> w.key
-            OR (SELECT count(*) {self._recent_starts("r.period")} + {sql.double(":soon")}) < r.rate"""
+            OR (SELECT count(*) {self._recent_starts("r.period")} + {sql.as_double(":soon")}) < r.rate"""
 
     def _of_keys_sql(self, keys: int) -> str:
         sql = self._sql
@@ -110,7 +110,7 @@ class Backlogs(Starts):
         """Return a query with `count` rows of parameters. `types` has the type of each column by its name."""
         rows = []
         for number in range(count):
-            rows.append(", ".join(self._sql.typed(f":{column}{number}", type) for column, type in types.items()))
+            rows.append(", ".join(self._sql.as_type(f":{column}{number}", type) for column, type in types.items()))
         return self._sql.values(rows)
 
 

@@ -32,7 +32,7 @@ def _recent_sql(sql: Dialect) -> str:
     """Return the query for the number of starts of `:key` in the last `:period` seconds."""
     return f"""
     SELECT count(*) FROM {{starts}}
-     WHERE {sql.key_column} = {sql.text(":key")} AND started_at > {sql.now} - {sql.double(":period")}"""
+     WHERE {sql.key_column} = {sql.as_text(":key")} AND started_at > {sql.now} - {sql.as_double(":period")}"""
 
 
 _SLOT = "p.key, token, queue, message_id"
@@ -41,7 +41,7 @@ _SLOT = "p.key, token, queue, message_id"
 @cache
 def _is_slot(sql: Dialect) -> str:
     # The commit does not wait for the disk. If a crash of the server undoes it, the slot counts as lost.
-    return f"p.key = {sql.text(':key')} AND token = {sql.text(':token')} AND {sql.commit_without_sync}"
+    return f"p.key = {sql.as_text(':key')} AND token = {sql.as_text(':token')} AND {sql.commit_without_sync}"
 
 
 @cache
@@ -127,7 +127,7 @@ class Starts(Table):
         """Return the occupied slots of a key, each with whether it is lost."""
         query = f"""
         SELECT {_SLOT}, {self._is_lost()}
-          FROM {{starts}} AS p WHERE has_place = TRUE AND p.key = {self._sql.text(":key")}"""
+          FROM {{starts}} AS p WHERE has_place = TRUE AND p.key = {self._sql.as_text(":key")}"""
         rows = self._read(query, key=key)
         return {Slot(*row[:-1]): bool(row[-1]) for row in rows}
 

@@ -38,12 +38,12 @@ COLUMNS = "name, kind, result, until, kept_at"
 
 @cache
 def _save_sql(sql: Dialect, *, if_renewed: bool = False) -> str:
-    key = {"queue": sql.text(":queue"), "message_id": sql.bigint(":id"), "name": sql.text(":name")}
+    key = {"queue": sql.as_text(":queue"), "message_id": sql.as_bigint(":id"), "name": sql.as_text(":name")}
     replaced = {
-        "kind": sql.text(":kind"),
-        "result": sql.text(":result"),
-        "until": sql.double(":until"),
-        "kept_at": sql.double(":started_at"),
+        "kind": sql.as_text(":kind"),
+        "result": sql.as_text(":result"),
+        "until": sql.as_double(":until"),
+        "kept_at": sql.as_double(":started_at"),
     }
     source = "FROM renewed" if if_renewed else f"{sql.no_table} WHERE {sql.limit_lock_wait}"
     assignments = ", ".join(f"{column} = excluded.{column}" for column in replaced)
@@ -52,7 +52,7 @@ def _save_sql(sql: Dialect, *, if_renewed: bool = False) -> str:
 
 @cache
 def _ending_waits(sql: Dialect, condition: str) -> Change:
-    assignments = f"kind = {sql.text(':kind')}, result = {sql.text(':value')}, until = {sql.now}"
+    assignments = f"kind = {sql.as_text(':kind')}, result = {sql.as_text(':value')}, until = {sql.now}"
     return Change(
         "steps", f"{of_calls(sql)} AND {sql.limit_lock_wait} AND {condition}", assignments, skips_locked=False
     )
@@ -160,21 +160,20 @@ class Steps(Table):
     def named(self, queue: str, ids: Sequence[int], name: str) -> dict[int, Checkpoint]:
         """Return the checkpoint with this name, for each of these calls that has one."""
         sql = self._sql
-        text = f"SELECT message_id, {COLUMNS} FROM {{steps}} WHERE {of_calls(sql)} AND name = {sql.text(':name')}"
+        text = f"SELECT message_id, {COLUMNS} FROM {{steps}} WHERE {of_calls(sql)} AND name = {sql.as_text(':name')}"
         return {id: Checkpoint(*row) for id, *row in self._read(text, queue=queue, ids=ids, name=name)}
 
     def set_result(self, queue: str, id: int, name: str, result: str) -> None:
         """Change only the result of a checkpoint."""
         sql = self._sql
-        text = (
-            f"UPDATE {{steps}} SET result = {sql.text(':result')} WHERE {of_call(sql)} AND name = {sql.text(':name')}"
-        )
+        is_step = f"{of_call(sql)} AND name = {sql.as_text(':name')}"
+        text = f"UPDATE {{steps}} SET result = {sql.as_text(':result')} WHERE {is_step}"
         self._change(f"{text} AND {sql.limit_lock_wait}", queue=queue, id=id, name=name, result=result)
 
     def delete_since(self, queue: str, id: int, started_at: float) -> None:
         """Delete the steps, sleeps and waits of a call that have started at this time or later."""
         sql = self._sql
-        is_later = f"kept_at >= {sql.double(':start')} AND kind NOT IN ('begun', 'undoable', 'cancelling')"
+        is_later = f"kept_at >= {sql.as_double(':start')} AND kind NOT IN ('begun', 'undoable', 'cancelling')"
         change = Change("steps", f"{of_call(sql)} AND {is_later}", skips_locked=False)
         self._apply(change, queue=queue, id=id, start=started_at)
 
@@ -186,7 +185,7 @@ class Steps(Table):
     def end_wait_for_calls(self, queue: str, id: int, digest: str, failure: str | None) -> None:
         """End the wait for the list of calls that has this digest. `failure`: the JSON of a `Failure`."""
         sql = self._sql
-        change = _ending_waits(sql, f"kind = 'waiting for calls' AND result = {sql.text(':digest')}")
+        change = _ending_waits(sql, f"kind = 'waiting for calls' AND result = {sql.as_text(':digest')}")
         kind = "calls ended" if failure is None else "call failed"
         self._apply(change, queue=queue, ids=[id], kind=kind, value=failure, digest=digest)
 

@@ -32,7 +32,7 @@ class Runs(Table):
             failure = self._storable(failure)
         key, tables = self._stores.tables_of(call.queue, "messages", "dead_letters")
         column = "event" if is_transport(key) else "payload_data"
-        of_call = f"{key} = {sql.bigint(':id')}"
+        of_call = f"{key} = {sql.as_bigint(':id')}"
         for table in tables:
             # Read the message again: the task can have changed the objects in `call`, such as its headers.
             rows = self._returning(f"SELECT {column} FROM {table} WHERE {of_call}", id=call.id)
@@ -42,7 +42,7 @@ class Runs(Table):
             if stored is not None:
                 with suppress(InvalidInput):  # another program has written a value that qstore cannot store
                     changed = stored.with_runs(started_at, run_time, failure)
-                    update = f"UPDATE {table} SET {column} = {sql.text(':json')} WHERE {of_call}"
+                    update = f"UPDATE {table} SET {column} = {sql.as_text(':json')} WHERE {of_call}"
                     self._change(update, id=call.id, json=changed)
             return
 

@@ -18,28 +18,29 @@ LONGEST_NAME = 500
 def _add_sql(sql: Dialect) -> str:
     return f"""
     INSERT INTO {{signals}} (name, value, kept_until)
-    SELECT {sql.text(":name")}, {sql.text(":value")}, {sql.now} + {sql.double(":keep")} WHERE {sql.limit_lock_wait}
+    SELECT {sql.as_text(":name")}, {sql.as_text(":value")}, {sql.now} + {sql.as_double(":keep")}
+     WHERE {sql.limit_lock_wait}
     ON CONFLICT (name) DO UPDATE SET value = excluded.value, kept_until = excluded.kept_until
      WHERE {{signals}}.kept_until <= {sql.now}"""
 
 
 @cache
 def _get_sql(sql: Dialect) -> str:
-    return f"SELECT value FROM {{signals}} WHERE name = {sql.text(':name')} AND kept_until > {sql.now}"
+    return f"SELECT value FROM {{signals}} WHERE name = {sql.as_text(':name')} AND kept_until > {sql.now}"
 
 
 @cache
 def _get_latest_sql(sql: Dialect) -> str:
     return f"""
     SELECT value, CASE WHEN kept_until <= {sql.now} THEN kept_until END
-      FROM {{signals}} WHERE name = {sql.text(":name")}"""
+      FROM {{signals}} WHERE name = {sql.as_text(":name")}"""
 
 
 @cache
 def _taking_waiters(sql: Dialect) -> Change:
-    expired_at = sql.double(":expired_at")
+    expired_at = sql.as_double(":expired_at")
     # With `=`, SQLite reads all rows if its statistics say that they share one key, as a backlog under a limit does.
-    has_name = f"p.key BETWEEN {sql.text(':name')} AND {sql.text(':name')}"
+    has_name = f"p.key BETWEEN {sql.as_text(':name')} AND {sql.as_text(':name')}"
     is_waiting = f"""reason = 'signal' AND {has_name} AND {is_asleep(sql)}
          AND ({expired_at} IS NULL OR {expired_at} > {WAIT_START})"""
     return Change("parked", is_waiting, f"{sql.key_column} = ''", returning="queue, message_id")

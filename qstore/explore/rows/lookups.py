@@ -66,7 +66,7 @@ def _on_server(sql: Dialect, first_of_group: Callable[[str], str]) -> OfTranspor
         waits=f"""({first_of_group("m.group_id")} < m.seq
       OR (SELECT until >= :now FROM {{groups}} AS g WHERE g.group_id = m.group_id))""",
         ended=ended_attempts(sql),
-        holder=f"(SELECT head FROM {{groups}} WHERE group_id = {sql.text(':group_id')})",
+        holder=f"(SELECT head FROM {{groups}} WHERE group_id = {sql.as_text(':group_id')})",
         free=f"""SELECT group_id, priority, last_claimed_at, head FROM {{groups}} AS g
       WHERE (until IS NULL OR until < :now) AND {first_of_group("g.group_id")} IS NOT NULL""",
     )
