@@ -35,6 +35,9 @@ EXISTS = Statement(f"SELECT {_IS_LIVE} FROM {{kv}} AS e WHERE e.key = :key")
 
 GET_MANY = Statement(f"SELECT e.key, value FROM {_LISTED} WHERE {_IS_LIVE}")
 
+# A conditional put is three statements. ADD_PLACEHOLDER makes sure that the key has a row, and GET_LOCKED locks it. If
+# the condition holds, which `operations.py` decides, OVERWRITE follows. The upsert is `put_sql`, below.
+#
 # An INSERT without a list of columns fails if the table has the other format.
 ADD_PLACEHOLDER = ByFormat(
     v1=Statement(f"INSERT INTO {{kv}} VALUES (:key, '', {PLACEHOLDER_EXPIRY}) ON DUPLICATE KEY UPDATE `key` = `key`"),

@@ -14,30 +14,13 @@ from qstore.queues import states
 from qstore.queues.ids import IN_LIST, range_or_list
 from qstore.queues.states import PARKED
 
-PUBLISH = Statement("INSERT INTO {messages} (group_id, event) VALUES (:group_id, :event)")
-
-# A group that comes back soon after it was drained keeps its last_claimed_at. See `group_schedule`.
-_LAST_CLAIMED_AT = f"""coalesce((
-      SELECT last_claimed_at FROM {{{{group_schedule}}}} AS s
-        WHERE s.group_id = {{}} AND {DRAINED} AND last_claimed_at > :now - {REMEMBERED}), 0.0)"""
-PUBLISH_GROUP = Statement(f"""
-    INSERT INTO {{groups}} (group_id, priority, last_claimed_at)
-    VALUES (:group_id, :priority, {_LAST_CLAIMED_AT.format(":group_id")})
-    ON CONFLICT (group_id) DO NOTHING
-""")
-
-PUBLISH_MANY = BatchStatement("INSERT INTO {messages} (group_id, event) VALUES <rows> RETURNING seq", row="(?, ?)")
-
-# The first parameter is the time. Without a WHERE, SQLite would read ON as part of a join.
-PUBLISH_GROUPS = BatchStatement(
-    f"""
-    INSERT INTO {{groups}} (group_id, priority, last_claimed_at)
-    SELECT n.column1, n.column2, {_LAST_CLAIMED_AT.format("n.column1").replace(":now", "?")}
-      FROM (VALUES <rows>) AS n WHERE 1 = 1
-    ON CONFLICT (group_id) DO NOTHING
-    """,
-    row="(?, ?)",
-)
+# A claim is three statements, which `claim` in `operations.py` runs under the write lock. NEXT finds the first message
+# of the group whose turn it is. CLAIM_MESSAGE leases this message, and CLAIM_GROUP sends its group to the end of the
+# line.
+#
+# `group_schedule` has a row for each group. Triggers keep its `head_seq`, the group's first message, and
+# `locked_until`, the end of that message's lease or delay. So a group with a leased message is not among the candidates
+# of NEXT.
 
 _SCHEDULE = "{group_schedule} INDEXED BY {idx_group_schedule} WHERE head_seq IS NOT NULL"
 _LOCK_EXPIRED = f"EXISTS (SELECT 1 FROM {_SCHEDULE} AND locked_until < :now)"
@@ -65,6 +48,10 @@ NEXT = Statement(f"""
         WHERE id = 0 AND last_claimed_at <= :now AND schema_version = :schema_version)
       AND NOT {_LOCK_EXPIRED}
 """)
+
+CLAIM_MESSAGE = Statement("UPDATE {messages} SET locked_by = :worker_id, lock_expiry = :lock_expiry WHERE seq = :seq")
+
+CLAIM_GROUP = Statement("UPDATE {groups} SET last_claimed_at = :now WHERE group_id = CAST(:group_id AS TEXT)")
 
 # Has the schema changed? Is a last_claimed_at in the future? Has a lock expired, or is a row stale?
 NEEDS_REFRESH = Statement(f"""
@@ -113,8 +100,6 @@ REFRESH = (
     Statement("UPDATE {group_schedule} SET last_claimed_at = :now WHERE id = 0 AND last_claimed_at < :now"),
 )
 
-CLAIM_GROUP = Statement("UPDATE {groups} SET last_claimed_at = :now WHERE group_id = CAST(:group_id AS TEXT)")
-
 # The trigger of CLAIM_GROUP forgets the drained groups that were claimed before this group, because it assumes that no
 # group has waited longer. With `min_priority`, a group of a lower priority may have waited longer. Then this statement
 # replaces the row, which runs only the trigger for INSERT. Otherwise it changes nothing.
@@ -129,14 +114,37 @@ CLAIM_GROUP_OUT_OF_TURN = Statement(f"""
       WHERE group_id = CAST(:group_id AS TEXT) AND ({_OTHER_GROUP_WAITS_LONGER})
 """)
 
-CLAIM_MESSAGE = Statement("UPDATE {messages} SET locked_by = :worker_id, lock_expiry = :lock_expiry WHERE seq = :seq")
-
 SET_ATTEMPTS = Statement("""
     UPDATE {group_schedule} SET tried_seq = :seq, attempts = :attempts WHERE group_id = CAST(:group_id AS TEXT)
 """)
 
 ATTEMPTS = Statement(
     "SELECT attempts FROM {group_schedule} WHERE group_id = CAST(:group_id AS TEXT) AND tried_seq = :seq"
+)
+
+PUBLISH = Statement("INSERT INTO {messages} (group_id, event) VALUES (:group_id, :event)")
+
+# A group that comes back soon after it was drained keeps its last_claimed_at. See `group_schedule`.
+_LAST_CLAIMED_AT = f"""coalesce((
+      SELECT last_claimed_at FROM {{{{group_schedule}}}} AS s
+        WHERE s.group_id = {{}} AND {DRAINED} AND last_claimed_at > :now - {REMEMBERED}), 0.0)"""
+PUBLISH_GROUP = Statement(f"""
+    INSERT INTO {{groups}} (group_id, priority, last_claimed_at)
+    VALUES (:group_id, :priority, {_LAST_CLAIMED_AT.format(":group_id")})
+    ON CONFLICT (group_id) DO NOTHING
+""")
+
+PUBLISH_MANY = BatchStatement("INSERT INTO {messages} (group_id, event) VALUES <rows> RETURNING seq", row="(?, ?)")
+
+# The first parameter is the time. Without a WHERE, SQLite would read ON as part of a join.
+PUBLISH_GROUPS = BatchStatement(
+    f"""
+    INSERT INTO {{groups}} (group_id, priority, last_claimed_at)
+    SELECT n.column1, n.column2, {_LAST_CLAIMED_AT.format("n.column1").replace(":now", "?")}
+      FROM (VALUES <rows>) AS n WHERE 1 = 1
+    ON CONFLICT (group_id) DO NOTHING
+    """,
+    row="(?, ?)",
 )
 
 # The following statements change a message only if it still has the lease of the caller.
