@@ -14,6 +14,7 @@ from sqlalchemy import URL, MetaData, create_engine
 import qstore
 from tests.benchmarks import peer_clients
 from tests.benchmarks.cycle import cycles, event_of
+from tests.benchmarks.floor import Floor
 from tests.benchmarks.lines import Line, slower
 from tests.benchmarks.measuring import Scale, interleaved
 from tests.benchmarks.peers import distinct_puts, queue_cycles, repeated
@@ -41,7 +42,9 @@ def lines(directory: Path, scale: Scale) -> Iterator[Line]:
     for name in engines:
         for queue in ("transport", "localqueue"):
             yield slower(f"{queue} cycle, {name}", figures, f"{queue}, {name}", PEERS[name])
+            yield slower(f"{queue} cycle, {name}", figures, f"{queue}, {name}", f"bare cycle, {name}")
         yield slower(f"put, {name}", figures, f"put, {name}", f"get, {name}")
+        yield slower(f"put, {name}", figures, f"put, {name}", f"bare put, {name}")
 
 
 def _engines(stack, directory):
@@ -64,11 +67,14 @@ def _of_stores(engine):
     metadata.create_all(engine)
     kv = stores.localkv(engine)
     kv.put("cart", b"pear")
+    floor = Floor(engine)
     return {
         "transport": partial(cycles, stores.transport(engine), event_of(EVENT)),
         "localqueue": partial(queue_cycles, stores.localqueue(engine)),
         "put": distinct_puts(kv.put),
         "get": repeated(partial(kv.get, "cart")),
+        "bare cycle": repeated(floor.cycle),
+        "bare put": distinct_puts(floor.put),
     }
 
 
