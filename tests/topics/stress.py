@@ -1,6 +1,6 @@
 """Processes publish and subscribe, while they are killed and the server crashes. Then their entries are checked.
 
-    python -m tests.topics.stress sqlite
+    python -m tests.topics.stress sqlite --topics 600
     python -m tests.topics.stress postgresql --entries 5000 --crashes 2
     .ci/with_mysql 8.0 python -m tests.topics.stress mysql
     python -m tests.topics.stress mysql+pymysql://root@127.0.0.1:3306/scratch
@@ -203,10 +203,10 @@ def subscribe_async(ready, url, folder, topics, subscriber):
     asyncio.run(follow_all())
 
 
-def run(url, folder, entries, crashes=0):
+def run(url, folder, entries, crashes=0, topic_count=3):
     """Return what has happened, and what is wrong."""
     name = uuid4().hex[:8]
-    topics = [name, f"{name}-1", f"{name}-2"]
+    topics = [name, *(f"{name}-{number}" for number in range(1, topic_count))]
     engine = engine_of(url)
     try:
         metadata.create_all(engine)
@@ -304,6 +304,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("database", help="sqlite, postgresql, mysql, or the URL of a database on a running server")
     parser.add_argument("--entries", type=int, default=5000)
+    parser.add_argument("--topics", type=int, default=3, help="above 500, the watcher polls for hints, and in parts")
     parser.add_argument("--crashes", type=int, help="by default 2, if the tests or .ci/with_mysql start the server")
     given = parser.parse_args()
     is_own_server = {"postgresql": not os.environ.get("QSTORE_TEST_POSTGRES_URL"), "mysql": bool(PID_FILE)}
@@ -313,7 +314,7 @@ def main():
     default_crashes = 2 if can_crash else 0
     crashes = default_crashes if given.crashes is None else given.crashes
     with TemporaryDirectory() as folder, _database(given.database, folder) as url:
-        happened, faults = run(url, Path(folder), given.entries, crashes)
+        happened, faults = run(url, Path(folder), given.entries, crashes, given.topics)
     print(", ".join(f"{number:,} {what}" for what, number in happened.items()), f"faults: {dict(faults) or 'none'}")
     return 1 if faults else 0
 

@@ -14,9 +14,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from qstore import AsyncLocalKvRepository, InvalidInput, LocalKvRepository
 from qstore.backends.postgresql import listener, notifier
 from qstore.backends.postgresql.announcements import Announcements
-from qstore.localkv.topics import feed, subscription
+from qstore.localkv.topics import feed, full_poll, sqlite, subscription, watch
 from qstore.localkv.topics.databases import OPERATIONS
-from qstore.localkv.topics.layout import hint_of
+from qstore.localkv.topics.layout import entry_key, hint_of
 from qstore.localkv.topics.reading import Position
 from tests.support.conditions import wait_until
 from tests.support.databases import async_url
@@ -31,17 +31,20 @@ def watches_of(kv):
     found = set()
     for of_store in kv._database.watcher_for_feeds().feeds._feeds.values():
         found.update(of_store.watches.values(), of_store._waiting, of_store._active, of_store._due)
+        found.update(of_store._full_poll.unread)
         found.update(*of_store._by_hint.values())
     return found
 
 
-def polled(topics):
+def polled(topics, newest_entries=()):
     """Let a feed poll once, and return the names of the topics that it reads."""
     names = set()
 
-    def read(_context, _operation, *arguments):
-        if not arguments:
+    def read(_context, operation, *arguments):
+        if operation is OPERATIONS["sqlite"].current_schema:
             return "main"
+        if operation is sqlite.newest_entries:
+            return set(newest_entries)
         names.update(position.topic for position in arguments[1])
         return {}
 
@@ -93,7 +96,7 @@ def test_async_pages_get_keep_alives_and_leave_no_watch(kv, kv_url):
 def test_the_silence_counts_from_the_last_yield_and_none_does_not_reset_wait(kv, monkeypatch):
     sleeps = []
 
-    class ShortWatch(feed.Watch):
+    class ShortWatch(watch.Watch):
         """Ends after 5 s of a simulated clock, and lets the subscriber read, as for a tenant."""
 
         def __init__(self, *arguments):
@@ -135,7 +138,7 @@ def test_an_invalid_keep_alive_is_refused(kv, seconds):
 @only_sqlite
 def test_among_many_topics_a_poll_reads_only_the_new_the_announced_and_the_active(kv, monkeypatch):
     monkeypatch.setattr(feed, "FEW_TOPICS", 1)
-    monkeypatch.setattr(feed, "PAUSE_PER_TOPIC", 3600)
+    monkeypatch.setattr(full_poll, "PAUSE_PER_TOPIC", 3600)
     monkeypatch.setattr(feed, "ACTIVE_FOR", 3600)
     topics = feed.TopicFeed(kv._database.context, OPERATIONS["sqlite"], "main")
 
@@ -159,9 +162,10 @@ def test_among_many_topics_a_poll_reads_only_the_new_the_announced_and_the_activ
 @only_sqlite
 def test_frequent_polls_for_a_busy_topic_do_not_put_off_the_poll_of_a_quiet_topic(kv, monkeypatch):
     monkeypatch.setattr(feed, "ACTIVE_FOR", 0)
-    monkeypatch.setattr(feed, "PAUSE_PER_TOPIC", 5)
+    monkeypatch.setattr(full_poll, "PAUSE_PER_TOPIC", 5)
     second = 0
-    monkeypatch.setattr(feed, "time", SimpleNamespace(monotonic=lambda: second))
+    for module in (feed, watch):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: second))
     topics = feed.TopicFeed(kv._database.context, OPERATIONS["sqlite"], "main")
     quiet_polled_at = []
     with (
@@ -175,11 +179,45 @@ def test_frequent_polls_for_a_busy_topic_do_not_put_off_the_poll_of_a_quiet_topi
     assert quiet_polled_at == [0, 10, 20]
 
 
+@only_sqlite
+def test_a_new_entry_is_a_hint_once(kv, monkeypatch):
+    monkeypatch.setattr(feed, "FEW_TOPICS", 0)
+    monkeypatch.setattr(full_poll, "PAUSE_PER_TOPIC", 3600)
+    topics = feed.TopicFeed(kv._database.context, OPERATIONS["sqlite"], "main")
+    with (
+        topics.watching(Position("room", 0), None, is_active=False),
+        topics.watching(Position("room:1", 0), None, is_active=False),
+    ):
+        assert polled(topics) == {"room", "room:1"}
+        assert polled(topics, [entry_key("room:1", 7), entry_key("of another process", 7)]) == {"room:1"}
+        assert polled(topics, [entry_key("room:1", 7), entry_key("room", 1)]) == {"room"}
+
+
+@only_sqlite
+@pytest.mark.parametrize(("has_notifications", "sizes"), [(False, [4, 4, 2, 4, 4, 2]), (True, [10] * 6)])
+def test_the_poll_of_all_topics_has_parts_only_beside_a_poll_for_hints(kv, monkeypatch, has_notifications, sizes):
+    monkeypatch.setattr(feed, "FEW_TOPICS", 0)
+    monkeypatch.setattr(full_poll, "PART", 4)
+    monkeypatch.setattr(full_poll, "PAUSE_PER_TOPIC", 0)
+    operations = OPERATIONS["sqlite"]._replace(hints=None) if has_notifications else OPERATIONS["sqlite"]
+    topics = feed.TopicFeed(kv._database.context, operations, "main")
+    names = {f"room {number}" for number in range(10)}
+    with ExitStack() as subscribers:
+        for name in names:
+            subscribers.enter_context(topics.watching(Position(name, 0), None, is_active=False))
+        topics._due.clear()
+        parts = [polled(topics) for _ in sizes]
+        assert [len(part) for part in parts] == sizes
+        assert set().union(*parts[:3]) == set().union(*parts[3:]) == names
+        polled(topics)
+    assert not topics._full_poll.unread
+
+
 @pytest.mark.parametrize("kv_url", [POSTGRESQL], indirect=True)
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "psycopg_async", "asyncpg"])
 def test_a_hint_finds_a_quiet_topic_also_after_many_hints_for_other_processes(kv, kv_url, driver, monkeypatch):
     monkeypatch.setattr(feed, "ACTIVE_FOR", 0)
-    monkeypatch.setattr(feed, "PAUSE_PER_TOPIC", 3600)
+    monkeypatch.setattr(full_poll, "PAUSE_PER_TOPIC", 3600)
     monkeypatch.setattr(listener, "LONGEST_BACKOFF", 3600)
     monkeypatch.setattr(notifier, "CHECK_INTERVAL", 0)
     monkeypatch.setattr(Announcements, "pause", lambda *_: 3600)

@@ -8,7 +8,9 @@ from tests.topics import stress
 pytestmark = pytest.mark.slow
 
 
-def test_subscribers_get_exactly_the_committed_entries_despite_kills(tmp_path):
-    happened, faults = stress.run(make_url(f"sqlite:///{tmp_path}/app.sqlite"), tmp_path, entries=300)
+@pytest.mark.parametrize("topics", [3, 600])
+def test_subscribers_get_exactly_the_committed_entries_despite_kills(tmp_path, topics):
+    url = make_url(f"sqlite:///{tmp_path}/app.sqlite")
+    happened, faults = stress.run(url, tmp_path, entries=300, topic_count=topics)
     assert faults == {}
     assert happened["kills of a publisher and a subscriber"] > 0

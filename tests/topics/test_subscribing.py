@@ -17,7 +17,7 @@ from qstore.backends.database.watcher import Watcher
 from qstore.backends.postgresql.announcements import Announcements
 from qstore.backends.postgresql.listener import Listener
 from qstore.backends.postgresql.notifier import FEEDS
-from qstore.localkv.topics import feed, reading
+from qstore.localkv.topics import feed, full_poll, reading
 from qstore.localkv.topics.reading import Page
 from tests.support.conditions import wait_until
 from tests.support.databases import async_url, empty_database
@@ -141,7 +141,7 @@ def test_a_waiting_subscriber_outlasts_a_listener_that_gets_no_token_for_a_while
 
 def test_a_quiet_topic_is_still_polled(kv, monkeypatch):
     monkeypatch.setattr(feed, "ACTIVE_FOR", 0)
-    monkeypatch.setattr(feed, "PAUSE_PER_TOPIC", 0.05)
+    monkeypatch.setattr(full_poll, "PAUSE_PER_TOPIC", 0.05)
     topic = kv.topic("room", int)
     topic.publish(1)
     with ThreadPoolExecutor(1) as threads:

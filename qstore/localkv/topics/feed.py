@@ -2,63 +2,30 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
-import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from typing import Any
+from contextlib import contextmanager
 from weakref import WeakValueDictionary
 
 from qstore.backends.database.database import Database
 from qstore.backends.database.feeds import FeedPoll, Read
 from qstore.backends.database.transaction import StoreContext
 from qstore.localkv.topics.databases import OPERATIONS, TopicOperations
+from qstore.localkv.topics.full_poll import FullPoll
+from qstore.localkv.topics.hints import HintPoll
 from qstore.localkv.topics.layout import hint_of
 from qstore.localkv.topics.reading import Page, Position, poll_pages
+from qstore.localkv.topics.watch import Loop, Watch
 
 ACTIVE_FOR = 2.0
 """Seconds for which a watch is part of every poll, if the watcher has just delivered an entry to its subscriber."""
 
 FEW_TOPICS = 100
-"""Up to so many topics, the watch of each new subscriber is active too."""
-
-PAUSE_PER_TOPIC = 0.0002
-"""Seconds between two polls of all topics, for each of them. This bounds the load of quiet topics."""
+"""Up to so many topics, the watch of each new subscriber is active too, and the feed does not poll for hints."""
 
 OWN_READ_INTERVAL = 0.25
 """Seconds between two reads of a subscriber in another schema than the watcher's."""
-
-Loop = asyncio.AbstractEventLoop | None
-
-
-class Watch:
-    """The wait for one page. The subscribers of an event loop that are at the same position share it."""
-
-    def __init__(self, position: Position, loop: Loop) -> None:
-        self.position = position
-        self.started_at = time.monotonic()
-        self.subscribers = 0
-        self.woken: Any = threading.Event() if loop is None else asyncio.Event()
-        self.is_done = False
-        self.page: Page | None = None
-        self.must_read = False
-        """Whether the watcher could not read, so that the subscribers read by themselves."""
-        self.has_failed = False
-        """Whether an error was the reason for that."""
-        self._loop = loop
-
-    def finish(self, page: Page | None, *, must_read: bool = False) -> None:
-        """Wake the subscribers, from any thread."""
-        self.page = page
-        self.must_read = must_read
-        self.is_done = True
-        if self._loop is None:
-            self.woken.set()
-            return
-        with suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(self.woken.set)
 
 
 class TopicFeed:
@@ -79,8 +46,9 @@ class TopicFeed:
         self._waiting: set[Watch] = set()
         self._active: set[Watch] = set()
         self._due: set[Watch] = set()
-        """The watches that are new, or whose topic was announced, since the last poll."""
-        self._full_poll_at = -math.inf
+        """The watches that are new, or whose topic has had a hint, since the last poll."""
+        self._hint_poll = None if operations.hints is None else HintPoll(context, operations.hints)
+        self._full_poll = FullPoll(in_parts=self._hint_poll is not None)
 
     @property
     def has_readers(self) -> bool:
@@ -108,10 +76,15 @@ class TopicFeed:
         finally:
             watch.subscribers -= 1
             if not watch.subscribers:
-                for watches in of_topic, self._waiting, self._active, self._due:
+                for watches in of_topic, self._waiting, self._active, self._due, self._full_poll.unread:
                     watches.discard(watch)
                 if self.watches.get(key) is watch:
                     del self.watches[key]
+
+    def note_ttl(self, ttl: int) -> None:
+        """Note the ttl of a subscriber's topic, in milliseconds."""
+        if self._hint_poll is not None:
+            self._hint_poll.note_ttl(ttl)
 
     def note_hint(self, hint: str) -> bool:
         """Add a topic to the next poll. Returns whether it has subscribers here."""
@@ -126,14 +99,12 @@ class TopicFeed:
         if self._schema_of_watcher != self._schema:
             return self._pace_own_reads()
         now = time.monotonic()
+        in_turn = self._full_poll.take_if_due(self._waiting, len(self._by_hint), now)
+        if not self._waiting <= in_turn:
+            self._poll_for_hints(read, now)
         urgent = self._take_urgent(now)
-        watches = urgent
-        next_in = math.inf
-        if now >= self._full_poll_at:
-            self._full_poll_at = now + PAUSE_PER_TOPIC * len(self._by_hint)
-            watches = self._waiting.copy()
-        elif not self._waiting <= urgent:
-            next_in = self._full_poll_at - now
+        watches = urgent | in_turn
+        next_in = math.inf if self._waiting <= watches else self._full_poll.due_at - now
         if not watches:
             return FeedPoll(has_delivered=False, next_in=next_in)
         pages = read(self._context, poll_pages, self._operations.keys, _positions(watches), _positions(urgent))
@@ -152,6 +123,12 @@ class TopicFeed:
         for watch in self._waiting.copy():
             watch.has_failed = has_failed
             self._finish(watch, None, must_read=has_failed)
+
+    def _poll_for_hints(self, read: Read, now: float) -> None:
+        if self._hint_poll is None or len(self._by_hint) <= FEW_TOPICS:
+            return
+        for hint in self._hint_poll.read_hints(read, now):
+            self.note_hint(hint)
 
     def _take_urgent(self, now: float) -> set[Watch]:
         """Return the due and the active watches."""
@@ -177,7 +154,7 @@ class TopicFeed:
 
 @contextmanager
 def watching(
-    database: Database, position: Position, schema: str | None, loop: Loop, *, is_active: bool
+    database: Database, position: Position, schema: str | None, loop: Loop, *, ttl: int, is_active: bool
 ) -> Iterator[Watch]:
     """Let the watcher look for the page after a position during a block.
 
@@ -188,6 +165,7 @@ def watching(
     feed = watcher.feeds.of(
         (context.names, id(context.clock), schema), lambda: TopicFeed(context, OPERATIONS[database.dialect], schema)
     )
+    feed.note_ttl(ttl)
     with feed.watching(position, loop, is_active=is_active) as watch:
         if watch.subscribers == 1:
             watcher.note_new_reader()

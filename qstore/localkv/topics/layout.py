@@ -44,6 +44,11 @@ def entry_key(topic: str, id: int) -> str:
     return f"{entry_prefix(topic)}{id}"
 
 
+def topic_of(key: str) -> str:
+    """Return the topic in the key of an entry."""
+    return key.removeprefix(ENTRY_PREFIX).rpartition(":")[0]
+
+
 def hint_of(topic: str) -> str:
     """Return the payload of a topic's notifications. It is a hash, because any user of the database can listen."""
     return str(crc32(topic.encode()))

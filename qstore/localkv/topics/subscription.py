@@ -14,8 +14,9 @@ from qstore.backends.database.errors import ERRORS, is_disconnect
 from qstore.backends.database.transaction import Transaction
 from qstore.errors import EntriesMissed, InvalidInput, StoreBusy
 from qstore.localkv.topics.databases import OPERATIONS
-from qstore.localkv.topics.feed import Loop, Watch, watching
+from qstore.localkv.topics.feed import watching
 from qstore.localkv.topics.reading import Page, Position, read_pages
+from qstore.localkv.topics.watch import Loop, Watch
 
 E = TypeVar("E")
 
@@ -32,6 +33,7 @@ class Subscription(Generic[E]):
         position: Position,
         decode: Callable[[int, bytes], E],
         *,
+        ttl: int,
         wait: float,
         keep_alive: float,
     ) -> None:
@@ -44,6 +46,7 @@ class Subscription(Generic[E]):
                 " entries, use a repository on the engine",
             )
         self._position = position
+        self._ttl = ttl
         self._wait = wait
         self._decode = decode
         self._keep_alive = keep_alive
@@ -100,7 +103,7 @@ class Subscription(Generic[E]):
 
     def _watching(self, loop: Loop) -> AbstractContextManager[Watch]:
         """The watch lasts through the keep-alives, so that these cost no statement."""
-        return watching(self._database, self._position, self._schema, loop, is_active=self._is_active)
+        return watching(self._database, self._position, self._schema, loop, ttl=self._ttl, is_active=self._is_active)
 
     def _start_read(self) -> dict[Position, Page]:
         return self._database.read(self._read_in)

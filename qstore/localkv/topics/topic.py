@@ -200,6 +200,7 @@ def _subscription(
         database_of,
         position,
         settings.decode,
+        ttl=settings.ttl,
         wait=math.inf if wait is None else seconds("wait", wait),
         keep_alive=math.inf if keep_alive is None else seconds("keep_alive", keep_alive, above_zero=True),
     )
