@@ -34,7 +34,8 @@ def test_alembic_creates_stores_in_a_new_directory(tmp_path: Path) -> None:
 
 
 def test_the_code_has_each_file_and_folder_that_the_pages_for_contributors_name() -> None:
-    files = [file for folder in ("qstore", "tests", "migrations") for file in (ROOT / folder).rglob("*.*")]
+    folders = "qstore", "tests", "migrations", "examples"
+    files = [file for folder in folders for file in (ROOT / folder).rglob("*.*")]
     paths = "\n".join(f"/{file.relative_to(ROOT).as_posix()}" for file in files if "__pycache__" not in file.parts)
     pages = text_of(DOCS / "architecture.md") + text_of(DOCS / "contributing.md")
     named = re.findall(r"`(?!docs/)([\w/]+(?:\.py|\.html|/))`", pages)
