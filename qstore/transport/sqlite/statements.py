@@ -14,13 +14,14 @@ from qstore.queues import states
 from qstore.queues.ids import IN_LIST, range_or_list
 from qstore.queues.states import PARKED
 
-# A claim is three statements, which `claim` in `operations.py` runs under the write lock. NEXT finds the first message
-# of the group whose turn it is. CLAIM_MESSAGE leases this message, and CLAIM_GROUP sends its group to the end of the
-# line.
+# A claim has three main statements, which `claim` in `operations.py` runs under the write lock. NEXT finds the first
+# message of the group whose turn it is. CLAIM_MESSAGE leases this message, and CLAIM_GROUP sends its group to the end
+# of the line. A priority does not change the turn: it only lets `min_priority` leave a group out.
 #
 # `group_schedule` has a row for each group. Triggers keep its `head_seq`, the group's first message, and
 # `locked_until`, the end of that message's lease or delay. So a group with a leased message is not among the candidates
-# of NEXT.
+# of NEXT. The row with the id 0 tells whether the table is up to date, and a `locked_until` of -9e999 marks a stale
+# row. A delayed message has PARKED in place of a worker.
 
 _SCHEDULE = "{group_schedule} INDEXED BY {idx_group_schedule} WHERE head_seq IS NOT NULL"
 _LOCK_EXPIRED = f"EXISTS (SELECT 1 FROM {_SCHEDULE} AND locked_until < :now)"
