@@ -180,6 +180,16 @@ def test_frequent_polls_for_a_busy_topic_do_not_put_off_the_poll_of_a_quiet_topi
 
 
 @only_sqlite
+def test_few_topics_need_no_poll_for_hints(kv, monkeypatch):
+    monkeypatch.setattr(feed, "ACTIVE_FOR", 0)
+    monkeypatch.setattr(full_poll, "PAUSE_PER_TOPIC", 3600)
+    topics = feed.TopicFeed(kv._database.context, OPERATIONS["sqlite"], "main")
+    with topics.watching(Position("room", 0), None, is_active=False):
+        assert polled(topics) == {"room"}
+        assert polled(topics, [entry_key("room", 1)]) == set()
+
+
+@only_sqlite
 def test_a_new_entry_is_a_hint_once(kv, monkeypatch):
     monkeypatch.setattr(feed, "FEW_TOPICS", 0)
     monkeypatch.setattr(full_poll, "PAUSE_PER_TOPIC", 3600)
