@@ -100,10 +100,14 @@ def test_threads_that_share_a_lock_lose_no_change(kv):
 @pytest.mark.slow
 @pytest.mark.timing
 def test_a_lock_whose_renewals_fail_is_lost_from_their_error(kv, monkeypatch):
-    def fail(*_):
-        raise StoreBusy("no answer")
+    write = LocalKvRepository._write
 
-    monkeypatch.setattr(LocalKvRepository, "_write", fail)  # only renewals use it
+    def fail_to_renew(repository, operation, *arguments):
+        if operation.__name__ == "renew":
+            raise StoreBusy("no answer")
+        return write(repository, operation, *arguments)
+
+    monkeypatch.setattr(LocalKvRepository, "_write", fail_to_renew)
     lock = kv.lock("report", ttl=1)
     assert lock.acquire()
     wait_until(lambda: not lock.is_held)
