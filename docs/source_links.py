@@ -7,4 +7,4 @@ import re
 
 def on_page_markdown(markdown: str, **_: object) -> str:
     """Replace the links to modules and notebooks in the text of a page."""
-    return re.sub(r"\[[^\]]+]\(\.\./(qstore/[\w/]+\.py|examples/\w+\.ipynb)\)", r"`\1`", markdown)
+    return re.sub(r"\[[^\]]+]\(\.\./((?:qstore|tests)/[\w/]+\.py|examples/\w+\.ipynb)\)", r"`\1`", markdown)
