@@ -4,8 +4,6 @@ import pytest
 
 pytest.importorskip("polars", reason="the extra test-all contains it")
 
-import jedi
-from IPython.core.formatters import DisplayFormatter
 from sqlalchemy import MetaData, event, select
 from sqlalchemy.orm import sessionmaker
 
@@ -145,6 +143,7 @@ def test_a_query_can_name_a_model_twice(view):
 
 
 def test_tab_completion_lists_the_models(view):
+    jedi = pytest.importorskip("jedi")
     completions = jedi.Interpreter("view.models.Queue", [{"view": view}]).complete()
 
     assert "QueueMessage" in [completion.name for completion in completions]
@@ -165,7 +164,7 @@ def test_a_display_reads_the_stores_once_and_help_reads_none(view):
         view.summary()
         of_one_summary = len(statements)
         statements.clear()
-        shown, _ = DisplayFormatter().format(view)
+        shown, _ = pytest.importorskip("IPython.core.formatters").DisplayFormatter().format(view)
     finally:
         event.remove(view.engine, "before_cursor_execute", note)
 
