@@ -232,6 +232,8 @@ class Application:
         id = event.message.seq if isinstance(event.message, qstore.Lease) else event.message.id
         status = self.tasks.status(self.engine, f"{event.queue}:{id}")
         hours = event.retry_delay and round(event.retry_delay / HOUR)
+        if hours and "under the limit" in str(event.error):  # since 0.12.0, it is parked for a random part of a day
+            hours = 1
         details = f"{event.error!r}, attempt {event.message.attempt}, retry in {hours} h, {status and status.state}"
         self.trace.add(f"on_event: {event.name} {details}")
         last_seen.set("on_event")

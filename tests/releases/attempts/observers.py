@@ -92,6 +92,8 @@ class Log(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         fields = {name: getattr(record, name) for name in LOG_FIELDS if hasattr(record, name)}
         error = record.exc_info and record.exc_info[1]
+        if type(error) is qstore.Retry:  # only releases before 0.12.0 log its traceback
+            error = None
         self._trace.add(f"log: {record.levelname} {record.name}: {record.getMessage()} {fields} {error!r}")
 
 
