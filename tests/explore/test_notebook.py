@@ -14,6 +14,8 @@ from nbformat import NotebookNode
 
 from tests.support.notebooks import EXPLORE, FAILED_CALLS, executed, outputs_of
 
+pytestmark = pytest.mark.slow
+
 each_notebook = pytest.mark.parametrize("file", [EXPLORE, FAILED_CALLS], ids=lambda file: file.stem)
 
 OF_A_MACHINE = re.compile(r"(?<![\w:])/[\w.-]+/|\b[A-Za-z]:\\|\w@\w|\w-\d+-[0-9a-f]{4}\b")
@@ -32,7 +34,6 @@ def _words(notebook: NotebookNode) -> list[str]:
     return TIME.sub("TIME", one_line).split()
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("default")  # ignore the warnings of the kernel's own libraries
 @each_notebook
 def test_a_notebook_runs_and_gives_its_stored_outputs(file: Path, tmp_path: Path) -> None:
