@@ -143,13 +143,14 @@ def test_a_query_can_name_a_model_twice(view):
 
 
 def test_tab_completion_lists_the_models(view):
-    jedi = pytest.importorskip("jedi")
+    jedi = pytest.importorskip("jedi", reason="the extra test-all contains it")
     completions = jedi.Interpreter("view.models.Queue", [{"view": view}]).complete()
 
     assert "QueueMessage" in [completion.name for completion in completions]
 
 
 def test_a_display_reads_the_stores_once_and_help_reads_none(view):
+    formatters = pytest.importorskip("IPython.core.formatters", reason="the extra test-all contains it")
     statements = []
 
     def note(_connection, _cursor, statement, *_):
@@ -164,7 +165,7 @@ def test_a_display_reads_the_stores_once_and_help_reads_none(view):
         view.summary()
         of_one_summary = len(statements)
         statements.clear()
-        shown, _ = pytest.importorskip("IPython.core.formatters").DisplayFormatter().format(view)
+        shown, _ = formatters.DisplayFormatter().format(view)
     finally:
         event.remove(view.engine, "before_cursor_execute", note)
 

@@ -31,7 +31,7 @@ def kv_of_format(request, tmp_path, stored_format):
         mysql.reuse(url, stored_format)
         return
     if request.param == "turso":
-        pytest.importorskip("turso")
+        pytest.importorskip("turso", reason="the extra test-all contains it")
     with qstore.LocalKvRepository.open(tmp_path, backend=request.param, format=stored_format) as kv:
         yield kv
 
