@@ -79,7 +79,7 @@ def test_the_server_inlines_a_with_query_of_the_models(url):
 @pytest.mark.parametrize("own_setting", ["on", "off"])
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_only_the_query_on_a_view_runs_without_jit(url, driver, isolation_level, own_setting):
-    pytest.importorskip(driver)
+    pytest.importorskip(driver, reason="the extra test-all contains it")
     with connected(url.set(drivername=f"postgresql+{driver}"), isolation_level=isolation_level) as connection:
         connection.execute(text(f"SET jit = {own_setting}"))
         assert connection.scalar(text(JIT_IN_VIEW)) == "off"

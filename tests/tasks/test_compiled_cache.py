@@ -14,7 +14,7 @@ from qstore.explore.frames.methods import FrameMethods
 from tests.support.application import message
 from tests.support.dashboard_pages import browsing, crawl
 
-pytest.importorskip("pandas")
+pytest.importorskip("pandas", reason="the extra test-all contains it")
 
 pytestmark = pytest.mark.slow
 
