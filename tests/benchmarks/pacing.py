@@ -156,7 +156,7 @@ def worker_engine(url: URL) -> Engine:
 
 
 class Usage(NamedTuple):
-    """What a worker has done while it was watched."""
+    """The measurements of a worker during one period."""
 
     seconds: float
     calls: int

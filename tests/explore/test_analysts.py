@@ -1,4 +1,4 @@
-"""What an analyst does in a notebook: short questions, values from frames as filters, models and displays."""
+"""Tests of notebook views: the filters of frames, queries on the models, and the display of a view."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What differs in a replay: the time that is left, `tasks.drain(replay=True)`, and the work for a replayed step."""
+"""Tests of replays: sleeps whose time has passed, `tasks.drain(replay=True)`, and the cost of a replayed step."""
 
 import gc
 import weakref
