@@ -15,7 +15,7 @@ from qstore.calls.dependencies import Dependencies
 from qstore.calls.polling import BATCH, Polls
 from qstore.calls.steps.signals import Signals
 from qstore.tasks.running import limit_waking, scans, waking
-from qstore.tasks.running.scans import Scan
+from qstore.tasks.running.scans import QUICK, Scan
 from qstore.tasks.running.waking import Waker
 from tests.support.application import BOTH_KINDS
 from tests.support.conditions import wait_until
@@ -391,6 +391,7 @@ def test_a_drain_skips_no_scan(app, polling):
 def test_a_scan_pauses_in_proportion_to_its_duration(monkeypatch, durations, pause):
     clock = SimpleNamespace(now=0)
     monkeypatch.setattr(scans, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(scans, "QUICK", QUICK)  # undoes the fixture `quick_scans`
     scan = Scan()
     for duration in durations:
         with scan.timed():
