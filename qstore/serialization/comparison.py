@@ -133,7 +133,7 @@ class Comparison:
         outer = self._accepts_text
         try:
             for name, annotation, sent, arrived in children:
-                self._accepts_text = self._untyped is not None and _can_have_any(annotation)
+                self._accepts_text = self._untyped is not None and can_have_any(annotation)
                 if loss := self._first([(name, sent, arrived)]):
                     return loss
             return None
@@ -174,10 +174,10 @@ def _expected_values(row: BaseModel, arrived: BaseModel) -> dict[str, Any]:
     return vars(row) | {name: value for name, value in converted.items() if equal(value, vars(arrived).get(name))}
 
 
-def _can_have_any(annotation: object) -> bool:
+def can_have_any(annotation: object) -> bool:
     """Whether a type contains `Any`. A forward reference, alias, TypeVar or TypedDict is assumed to contain it."""
     if arguments := get_args(annotation):
-        return get_origin(annotation) is not Literal and any(map(_can_have_any, arguments))
+        return get_origin(annotation) is not Literal and any(map(can_have_any, arguments))
     is_named = isinstance(annotation, (str, TypeVar)) or is_typeddict(annotation) or hasattr(annotation, "__value__")
     return is_named or (get_origin(annotation) or annotation) in (Any, object, dict, list, tuple, set, Mapping)
 

@@ -170,10 +170,11 @@ def test_an_expired_row_is_refused_until_it_is_refreshed(session, pear, write):
     write(session.bind, pear)
 
 
-def test_an_expired_row_is_refused_after_an_assignment(session, pear):
+@pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
+def test_an_expired_row_is_refused_after_an_assignment(session, pear, write):
     pear.name = "apple"
     with pytest.raises(qstore.InvalidInput, match=ADVICE):
-        as_received(session, pear)
+        write(session.bind, pear)
 
 
 def test_an_expired_row_is_refused_although_a_computed_field_would_load_it(session):
@@ -381,9 +382,10 @@ def test_a_partly_loaded_row_is_stored_with_one_warning_for_its_class(session, c
     assert "['updated_at']" in warning
 
 
-def test_values_without_rows_or_empty_dicts_are_not_searched(session, monkeypatch):
+@pytest.mark.parametrize("item", [{"id": 1}, {"day": DAY}], ids=["plain", "date"])
+def test_values_without_rows_or_empty_dicts_are_not_searched(session, monkeypatch, item):
     searched: list[Any] = []
     monkeypatch.setattr(rows, "_rows_in", searched.append)
-    stores.localqueue(session).send(Note.model_validate({"items": [{"id": 1}]}))
-    stores.transport(session).publish("shop", qstore.Event(kind="new", data={"items": [{"id": 1}]}))
+    stores.localqueue(session).send(Note.model_validate({"items": [item]}))
+    stores.transport(session).publish("shop", qstore.Event(kind="new", data={"items": [item]}))
     assert not searched
