@@ -16,11 +16,11 @@ from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from types import NoneType
-from typing import Any
+from typing import Any, get_args
 from uuid import UUID
 
-from pydantic import BaseModel, PydanticUserError, TypeAdapter
-from sqlalchemy import JSON, inspect
+from pydantic import BaseModel, ConfigDict, PydanticUserError, TypeAdapter
+from sqlalchemy import JSON, TypeDecorator, inspect
 
 from qstore.errors import InvalidInput
 
@@ -71,8 +71,9 @@ def check_rows(field: str, value: Any) -> None:
 def convert_rows(value: Any) -> None:
     """Give the fields of the rows in a decoded value their declared types."""
     for row in _rows_in(value):
-        if inspect(row).transient:  # a validator can also return a row of the application's session
-            vars(row).update(converted_fields(row))
+        converted = converted_fields(row)
+        if converted and inspect(row).transient:  # a validator can also return a row of the application's session
+            vars(row).update(converted)
 
 
 def converted_fields(row: BaseModel) -> dict[str, Any]:
@@ -115,14 +116,31 @@ def _parts_of(value: Any) -> list[Any]:
 
 @lru_cache(maxsize=1000)
 def _field_adapters(kind: type[BaseModel]) -> dict[str, TypeAdapter[Any]]:
-    """Omits JSON columns: the database also returns their values unconverted."""
+    """Omits the fields that need no conversion, and JSON columns, which the database also returns unconverted."""
     columns = inspect(kind, raiseerr=True).columns
+    config = ConfigDict(use_enum_values=True) if kind.model_config.get("use_enum_values") else None
     adapters: dict[str, TypeAdapter[Any]] = {}
     for name, field in kind.model_fields.items():
-        if name not in columns or not isinstance(columns[name].type, JSON):
-            with suppress(PydanticUserError):  # a type that pydantic does not know
-                adapters[name] = TypeAdapter(field.annotation or Any)
+        has_json_column = name in columns and _returns_json(columns[name].type)
+        has_json_types = all(_is_json_scalar(part) for part in get_args(field.annotation) or [field.annotation])
+        if has_json_column or has_json_types:
+            continue
+        with suppress(PydanticUserError):  # a type that pydantic does not know
+            adapters[name] = TypeAdapter(field.annotation or Any, config=config)
     return adapters
+
+
+def _returns_json(column_type: object) -> bool:
+    while isinstance(column_type, TypeDecorator):
+        converts_results = type(column_type).process_result_value is not TypeDecorator.process_result_value
+        if converts_results:
+            return False
+        column_type = column_type.impl_instance
+    return isinstance(column_type, JSON)
+
+
+def _is_json_scalar(annotation: object) -> bool:
+    return isinstance(annotation, type) and annotation in _JSON_SCALARS
 
 
 @lru_cache(maxsize=1000)

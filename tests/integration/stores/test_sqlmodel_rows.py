@@ -9,7 +9,7 @@ from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, PlainSerializer, PlainValidator, computed_field
-from sqlalchemy import JSON, MetaData, PickleType, create_engine, func
+from sqlalchemy import JSON, MetaData, PickleType, TypeDecorator, create_engine, func
 from sqlalchemy.orm import Session
 
 import qstore
@@ -56,6 +56,18 @@ class Address(BaseModel):
     city: str
 
 
+class Document(TypeDecorator[Any]):
+    impl = JSON
+    cache_ok = True
+
+
+class AddressDocument(Document):
+    cache_ok = True
+
+    def process_result_value(self, value, dialect):
+        return value and Address(**value)
+
+
 class Parcel(SQLModel, table=True):
     id: int = Field(default=1, primary_key=True)
     day: date | None = None
@@ -71,6 +83,8 @@ class Parcel(SQLModel, table=True):
     statuses: list[Status] | None = Field(default=None, sa_type=PickleType)
     sender: Address | None = Field(default=None, sa_type=PickleType)
     receiver: Address | None = Field(default=None, sa_type=JSON)
+    origin: Address | None = Field(default=None, sa_type=AddressDocument)
+    depot: Address | None = Field(default=None, sa_type=Document)
     codes: list[UUID] | None = Field(default=None, sa_type=JSON)
 
 
@@ -277,6 +291,7 @@ FIELDS: dict[str, Any] = {
     "days": [DAY],
     "statuses": [Status.PAID],
     "sender": Address(city="Oslo"),
+    "origin": Address(city="Bergen"),
 }
 
 
@@ -349,12 +364,29 @@ def test_a_loaded_row_arrives_with_its_enum(session):
         ("price", 1.1, Decimal("1.1")),
         ("id", "5", "5"),
         ("receiver", {"city": "Oslo"}, {"city": "Oslo"}),
+        ("depot", {"city": "Oslo", "zip": "0150"}, {"city": "Oslo", "zip": "0150"}),
         ("codes", [str(UUID(int=7))], [str(UUID(int=7))]),
     ],
 )
 def test_a_row_can_have_values_of_other_types_than_it_declares(session, name, sent, expected):
     arrived = through_key(session, Parcel(**{name: sent}))
     assert getattr(arrived, name) == expected
+
+
+class Invoice(SQLModel, table=True):
+    model_config = {"use_enum_values": True}
+
+    id: int = Field(primary_key=True)
+    status: Status
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+def test_a_row_that_uses_enum_values_arrives_with_them(session):
+    invoices = stores.localkv(session).typed(Invoice)
+    invoices.put("1", Invoice.model_validate({"id": 1, "status": Status.PAID}))
+    arrived = invoices.get("1")
+    assert arrived is not None
+    assert not isinstance(arrived.status, Enum)
 
 
 def test_a_relationship_is_not_stored(session, pear):
