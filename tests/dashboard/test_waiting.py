@@ -102,6 +102,17 @@ def test_a_parked_group_does_not_hide_a_blocked_one(engine):
     assert [call.waits_for is not None for call in tasks.find(engine, group="ada")] == [False, True]
 
 
+@tasks.task(queue="orders", group="customer", limit=qstore.Limit(rate=1, period=600))
+def remind(customer: str) -> None: ...
+
+
+def test_a_group_that_has_begun_to_wait_for_a_limit_is_no_finding(engine):
+    remind.send_many(engine, [{"customer": "ada"}] * 3)
+    tasks.worker(sessionmaker(engine)).drain()
+
+    assert "group 'ada'" not in str(doctor(engine))
+
+
 def test_the_page_of_a_queue_says_that_a_call_is_parked_in_place_of_its_due_time(engine):
     delayed = fail.options(delay=3600).send(engine)
     fail.options(after=delayed).send(engine)
