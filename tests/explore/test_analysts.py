@@ -134,6 +134,8 @@ def test_filters_take_the_numbers_and_truth_values_of_numpy(view):
     assert len(view.attempts(failed=is_true)) == len(attempts)
     with pytest.raises(InvalidType, match="or its JSON"):
         view.calls(arguments="order_id=3")
+    with pytest.raises(InvalidType, match="or its JSON"):
+        view.calls(arguments="null")
 
 
 def test_a_query_can_name_a_model_twice(view):
