@@ -189,6 +189,15 @@ def test_a_turn_waits_for_the_previous_one_but_not_for_ever(monkeypatch: pytest.
     assert process.now == began + gaps.LONGEST_TURN
 
 
+def test_the_wait_for_a_turn_does_not_count_for_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Process, "new_wakeup", lambda process: Mock(wait=process.pause))
+    process = Process(monkeypatch)
+    pauses = list[float]()
+    process.gaps.wait_for_turn("first", Mock())
+    process.gaps.wait_for_turn("second", Mock(extend_timeout=pauses.append))
+    assert sum(pauses) == pytest.approx(gaps.LONGEST_TURN)
+
+
 @pytest.mark.parametrize(("held", "waits"), [(0.002, False), (0.06, True)])
 def test_only_slow_writes_take_turns(monkeypatch: pytest.MonkeyPatch, held: float, waits: bool) -> None:
     monkeypatch.setattr(Process, "new_wakeup", lambda process: Mock(wait=process.pause))

@@ -60,6 +60,9 @@ class Waiter(Protocol):
     def note_pause(self, seconds: float) -> None:
         """Note that the worker is about to pause for these seconds."""
 
+    def extend_timeout(self, seconds: float) -> None:
+        """Let the timeout end later."""
+
 
 class Mark(NamedTuple):
     """A moment, and the debt of the `Usage` at that moment."""
@@ -222,8 +225,7 @@ class SQLiteGaps(Gaps):
         self.waiters.add(waiter)
         try:
             with self._turn_lock:
-                while self._turn is not None and (seconds_left := self._turn_ends_at - time.monotonic()) > 0:
-                    self._turn_ended.wait(seconds_left)
+                self._wait_for_end_of_turn()
                 self._leave_gap_if_due()
                 self._turn = writer
                 self._turn_ends_at = time.monotonic() + LONGEST_TURN
@@ -296,6 +298,14 @@ class SQLiteGaps(Gaps):
             yield
         finally:
             polls_for_write_lock.reset(token)
+
+    def _wait_for_end_of_turn(self) -> None:
+        """Wait for the previous writer. No timeout counts this, because that writer may use only a temporary table."""
+        while self._turn is not None and (now := time.monotonic()) < self._turn_ends_at:
+            self._turn_ended.wait(min(self._turn_ends_at - now, PROBE_INTERVAL))
+            waited = time.monotonic() - now
+            for waiter in list(self.waiters):
+                waiter.extend_timeout(waited)
 
     def _is_due(self) -> bool:
         period = _current_period()
