@@ -23,9 +23,6 @@ from qstore.common.validation import HIGHEST_INTEGER
 BATCH = 200
 """A poll that returns this many dependents can have left out others."""
 
-MOST_SIGNALLED = 100
-"""The most calls that a poll reads among those that have got the value of their signal."""
-
 RECENT = 10
 """Seconds for which a new parked call or a cancellation counts as recent. Its transaction can commit that late."""
 
@@ -214,12 +211,16 @@ class Polls(Table):
         return [name for (name,) in self._read(query, **binds)]
 
     def _signalled_sql(self) -> str:
-        """Return the query for the calls that have the value of their signal. Their `key` is empty."""
+        """Return the query for the calls that have the value of their signal. Their `key` is empty.
+
+        A woken call keeps its row, so a smaller limit would hide the calls that are still asleep. The subquery makes
+        each planner use the index.
+        """
         sql = self._sql
         return f"""
         SELECT 'signalled', queue, message_id
           FROM (SELECT queue, message_id, until FROM {by_reason(sql)} WHERE reason = 'signal' AND p.key <= ''
-                 ORDER BY p.key, queue, message_id LIMIT {MOST_SIGNALLED}) AS s
+                 ORDER BY p.key, queue, message_id LIMIT {HIGHEST_INTEGER}) AS s
          WHERE {is_asleep(sql)} AND {self._is_known}"""
 
     def _dependents_sql(self, condition: str, *, rows: str = "{parked}", order: str = "") -> str:

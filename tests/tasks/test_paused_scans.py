@@ -12,8 +12,10 @@ from sqlalchemy import text
 from qstore import Limit, steps
 from qstore.calls.cancelling import cancel
 from qstore.calls.dependencies import Dependencies
+from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.polling import BATCH, Polls
 from qstore.calls.steps.signals import Signals
+from qstore.calls.stored import CallId
 from qstore.tasks.running import limit_waking, scans, waking
 from qstore.tasks.running.scans import QUICK, Scan
 from qstore.tasks.running.waking import Waker
@@ -355,6 +357,22 @@ def test_a_call_resumes_whose_signal_came_from_a_process_without_its_queue(app, 
         stores.names = ["default"]
         stores.transaction(lambda stores: Signals(stores).deliver("paid", "17"))
         wait_until(lambda: app.calls == [17])
+
+
+@mysql_in_ci("app")
+def test_woken_calls_do_not_hide_a_call_that_its_signal_could_not_wake(app):
+    stores = app.tasks.call_stores(app.engine)
+    calls = app.recorder().options(delay=DAY).send_many(app.engine, [{"value": 0}] * (BATCH + 1))
+    *earlier, last = [sent.id for sent in calls]
+    Parked(stores).park("default", earlier, ParkedCall("record", "signal", "opened", ""), DAY)
+    Parked(stores).park("default", [last], ParkedCall("record", "signal", "paid", ""), DAY)
+    app.tasks.signal(app.engine, "opened")
+    with app.engine.begin() as connection:
+        other_service = app.tasks.call_stores(connection)
+        other_service.names = ["reports"]
+        Signals(other_service).deliver("paid", "17")
+
+    assert Polls(stores).poll().signalled == [CallId("default", last)]
 
 
 def test_a_drain_skips_no_scan(app, polling):
