@@ -234,6 +234,23 @@ def test_a_connection_that_polls_does_not_sleep_in_sqlite(tmp_path: Path, monkey
         engine.dispose()
 
 
+def test_a_connection_that_polls_takes_a_free_lock_while_others_sleep(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = create_engine(f"sqlite:///{tmp_path / 'shop.sqlite'}")
+    clock = Mock(monotonic=time.monotonic, sleep=Mock(side_effect=AssertionError("it waits for a free lock")))
+    monkeypatch.setattr("qstore.backends.sqlite.host_transaction.time", clock)
+    monkeypatch.setattr("qstore.backends.sqlite.host_transaction._waiting", {engine: ["a sleeping connection"]})
+    token = polls_for_write_lock.set(True)
+    try:
+        with engine.connect() as connection:
+            take_write_lock(connection)
+            assert not is_free(tmp_path / "shop.sqlite")
+    finally:
+        polls_for_write_lock.reset(token)
+        engine.dispose()
+
+
 # Real workers
 
 

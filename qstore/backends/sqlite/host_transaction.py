@@ -60,7 +60,7 @@ def take_write_lock(connection: Connection) -> None:
         return
     file: Any = connection.engine.get_execution_options().get("qstore_file")
     if file is None and polls_for_write_lock.get() and connection.dialect.driver == "pysqlite":
-        _poll_for_write_lock(connection, statement)
+        _poll_for_write_lock(connection, statement, may_overtake=True)
         return
     if file is None or file.writer is None or statement == TAKE_WRITE_LOCK:
         try:
@@ -247,19 +247,21 @@ _waiting: WeakKeyDictionary[Engine, list[Connection]] = WeakKeyDictionary()
 """The connections of each engine that poll for the write lock, in the order in which they began to wait."""
 
 
-def _poll_for_write_lock(connection: Connection, statement: str) -> None:
+def _poll_for_write_lock(connection: Connection, statement: str, *, may_overtake: bool = False) -> None:
     """Poll for the write lock from the event loop. A wait inside SQLite, in the driver's thread, cannot be cancelled.
 
     Under gevent, a wait in SQLite would also stop the greenlet that has the lock.
 
     Only the first connection in the queue asks SQLite for the lock. If all did, they would slow down the writer.
     With aiosqlite, a lock that is free takes one trip to the driver's thread.
+
+    `may_overtake`: ask once at the start. Otherwise, the lock stays unused after each short write of a thread.
     """
     queue = _waiting.setdefault(connection.engine, [])
     queue.append(connection)
     try:
         # A transaction that has begun may already have the lock, for which the others in the queue wait.
-        may_ask = statement == TAKE_WRITE_LOCK or queue[0] is connection
+        may_ask = may_overtake or statement == TAKE_WRITE_LOCK or queue[0] is connection
         is_aiosqlite = connection.dialect.driver == "aiosqlite"
         if may_ask and is_aiosqlite and await_only(call_in_thread(_driver(connection), partial(_try_lock, statement))):
             return
