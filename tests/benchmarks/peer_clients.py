@@ -45,7 +45,11 @@ def litequeue(module: Any, directory: Path, durability: Durability) -> Used:
 
     def cycle() -> None:
         queue.put(EVENT)
-        queue.done(queue.pop().message_id)
+        message = queue.pop()
+        if hasattr(message, "claim_id"):  # not in litequeue 0.9
+            queue.done(message.message_id, claim_id=message.claim_id)
+        else:
+            queue.done(message.message_id)
 
     return cycle, queue.prune, queue.close
 

@@ -183,6 +183,7 @@ def _subscribe(stack, contenders, names):
         arguments = type(contender).listen, contender.url, names, other_end
         process = multiprocessing.get_context("spawn").Process(target=_run_subscriber, args=arguments)
         process.start()
+        other_end.close()  # otherwise `_ask` would wait for ever after the subscriber has failed
         stack.callback(process.join)
         stack.callback(process.kill)
         while not _ask(pipes[name])[1]:
