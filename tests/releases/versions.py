@@ -26,6 +26,7 @@ RELEASES = [
     "133b608f",  # 0.9.0
     "d556072b",  # 0.10.0
     "b5768e52",  # 0.11.0
+    "d5dadc66",  # 0.12.0
 ]
 """The commit of each release. All tests of this folder run for each of them."""
 
