@@ -15,6 +15,7 @@ from qstore.backends.database.errors import (
     display_name,
     in_one_line,
     is_missing_table,
+    note_store_error,
     search_path_advice,
     translating_errors,
 )
@@ -90,6 +91,7 @@ def connected(place: Place, transaction: Bind | None = None) -> Iterator[Connect
             yield connection
     except DBAPIError as error:
         if not is_missing_table(error):
+            note_store_error(error, engine)
             raise
         raise FormatError(
             f"tables of {place.name} are missing.{search_path_advice(error, place.naming.schema)} Run your migrations,"

@@ -19,8 +19,8 @@ class MessageOptions(TypedDict, total=False):
         max_attempts: Replaces the worker's `max_attempts`.
         retry_delay: Replaces the worker's `retry_delay`.
         retry_on: The exception class, or a tuple of classes, after which the message is retried. Other exceptions make
-            a dead letter at once, except `Retry`, `TimeoutError`, conflicts between transactions, and a database that
-            is busy, full or not reachable. By default, all exceptions.
+            a dead letter at once, except `Retry`, `TimeoutError`, conflicts between transactions, and an outage of the
+            database. By default, all exceptions.
         timeout: Replaces the worker's `timeout`.
         atomic: Replaces the worker's `atomic`.
     """

@@ -9,7 +9,14 @@ from typing import Any, TypeVar
 from sqlalchemy import Connection
 
 from qstore.backends.database.database import missing_revision_error, missing_tables_error
-from qstore.backends.database.errors import ERRORS, display_name, is_conflict_error, is_missing_table, translate
+from qstore.backends.database.errors import (
+    ERRORS,
+    display_name,
+    is_conflict_error,
+    is_missing_table,
+    note_store_error,
+    translate,
+)
 from qstore.backends.database.transaction import StoreContext
 from qstore.backends.mysql.transaction import MySQLTransaction, all_or_nothing, run_cleanup
 from qstore.errors import QstoreError
@@ -31,6 +38,7 @@ def run_joined(
         with all_or_nothing(connection) if needs_savepoint else nullcontext():
             result = operation(tx, *args)
     except ERRORS as error:
+        note_store_error(error, connection.engine)
         translated = _translate(error, connection, context)
         if translated is None:
             raise

@@ -97,7 +97,7 @@ class TaskHandler(Handler):
         return any(task.message_options.get("atomic", by_default) for task in self.tasks.registered.copy().values())
 
     @override
-    def job_for(self, message: Message, policy: RetryPolicy) -> CallJob:
+    def job_for(self, message: Message, policy: RetryPolicy, engine: Engine) -> CallJob:
         """Return the job for a claimed message. The calls of one task share a cached `TaskPlan`."""
         columns = {"group": message.group, "attempts": message.attempt, "enqueued_at": message.enqueued_at}
         stored = StoredCall.of(self.queue, message.id, message.payload, **columns)
@@ -106,7 +106,7 @@ class TaskHandler(Handler):
         if plan is None or plan.worker_policy is not policy:  # with `options_for`, each message can have another policy
             plan = TaskPlan(task, policy, is_async=self._shared.is_async)
             self._plans[task] = plan
-        return CallJob(self._shared, plan, message, stored)
+        return CallJob(self._shared, plan, message, stored, engine)
 
 
 def _prune_keys(stores: CallStores, join: Join) -> int:

@@ -16,6 +16,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
+from sqlalchemy import Engine
 from typing_extensions import override
 
 from qstore.backends.checkouts import Use, used_for
@@ -98,8 +99,10 @@ class CallJob(Job):
     _longest_delay = math.inf
     """The most seconds by which a retry is delayed, because the call's deadline passes then."""
 
-    def __init__(self, queue: WorkerQueue, plan: TaskPlan, message: Message, stored: StoredCall | None) -> None:
-        super().__init__(message, plan.policy)
+    def __init__(
+        self, queue: WorkerQueue, plan: TaskPlan, message: Message, stored: StoredCall | None, engine: Engine
+    ) -> None:
+        super().__init__(message, plan.policy, engine)
         self._queue = queue
         self._plan = plan
         self._stores = queue.stores
@@ -240,10 +243,10 @@ class CallJob(Job):
             return Outcome("succeeded", writes=(self._as_write(call.succeed),))
         if self._stored is None and self.message.payload == PLACEHOLDER:  # its expired lease is no crash of a call
             return Outcome("dropped")
-        verdict = Verdict()
+        verdict = Verdict(has_steps=self._had_steps)
         if call is not None and call.step_log is not None:
             verdict = call.step_log.ending.verdict
-        outcome = verdict.outcome(attempt, error)
+        outcome = verdict.outcome(attempt, error, self.engine)
         delay = min(outcome.delay, self._longest_delay)
         writes = [self._as_write(change) for change in self._changes(outcome, attempt.duration)]
         return outcome._replace(delay=delay, writes=(*outcome.writes, *writes))

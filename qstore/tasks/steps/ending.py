@@ -84,7 +84,14 @@ class Ending:
         warning_otherwise = None
         if cleanup is not None and self._undos.marker is None:
             warning_otherwise = compensations.warning_for_log(cleanup)
-        return Verdict(self._is_final, self._retries_step, cleanup is not None, warning_if_dead, warning_otherwise)
+        return Verdict(
+            has_steps=True,
+            is_final=self._is_final,
+            retries_step=self._retries_step,
+            has_cleanup=cleanup is not None,
+            warning_if_dead=warning_if_dead,
+            warning_otherwise=warning_otherwise,
+        )
 
     def _undo_or_prepare_retry(self) -> None:
         """Run the undos of a call that is cancelled or is being undone. Otherwise, handle the task's error, if any.
@@ -171,14 +178,16 @@ class Ending:
     def _reason_to_undo(self) -> str | None:
         """If steps have undos and the task's error makes a dead letter, return the reason of that dead letter.
 
-        A misuse of steps or an interruption undoes nothing.
+        A misuse of steps or an interruption undoes nothing. The exception is a `Retry` that no outage has caused.
         """
         if not self._undos.pending or self.task_error is None:
             return None
-        if self._is_interrupted() and not self._asks_for_retry():
+        is_own_retry = self._asks_for_retry() and not self._errors.is_outage(self.task_error)
+        if self._is_interrupted() and not is_own_retry:
             return None
-        verdict = Verdict(self._is_final) if self._checkpoints.is_in_test else self.verdict
-        outcome = verdict.outcome(self._checkpoints.attempt, self.task_error)
+        checkpoints = self._checkpoints
+        verdict = Verdict(has_steps=True, is_final=self._is_final) if checkpoints.is_in_test else self.verdict
+        outcome = verdict.outcome(checkpoints.attempt, self.task_error, checkpoints.stores.engine)
         return outcome.reason if outcome.kind == "dead" else None
 
     def _undo(self) -> None:

@@ -5,14 +5,19 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
+from sqlalchemy import Engine
+
 from qstore.worker.deciding import Outcome, decide
 from qstore.worker.job import AttemptState
-from qstore.worker.outcomes import Retry, is_retried
+from qstore.worker.outages import may_retry
+from qstore.worker.outcomes import Retry
 
 
 class Verdict(NamedTuple):
-    """How steps change the task's rules for retries. The defaults are those of a run without steps."""
+    """How steps change the task's rules for retries. The defaults are those of a run that has reached no step."""
 
+    has_steps: bool
+    """Whether this run or an earlier run has used steps."""
     is_final: bool = False
     """Whether the call is dead, even if the task has attempts left."""
     retries_step: bool = False
@@ -23,21 +28,21 @@ class Verdict(NamedTuple):
     warning_otherwise: str | None = None
     """The warnings for the log, each as the rest of a sentence about the call."""
 
-    def outcome(self, attempt: AttemptState, error: BaseException) -> Outcome:
-        """Return the outcome of an attempt that has ended with an error.
+    def outcome(self, attempt: AttemptState, error: BaseException, engine: Engine) -> Outcome:
+        """Return the outcome of an attempt that has ended with an error. `engine` has the call's queue.
 
         A failure of the store is retried whatever `retry_on` says, unless the verdict is final.
         """
         policy = attempt.policy
         if self.is_final:
-            may_retry = False
+            is_retried = False
         elif self.has_cleanup and policy.retry_on == ():
-            may_retry = attempt.has_store_failed or isinstance(error, Retry)
+            is_retried = attempt.has_store_failed or isinstance(error, Retry)
         else:
-            may_retry = attempt.has_store_failed or is_retried(error, policy.retry_on)
+            is_retried = attempt.has_store_failed or may_retry(error, policy.retry_on, engine, has_steps=self.has_steps)
         if self.retries_step:
             policy = replace(policy, max_attempts=None)
-        outcome = decide(error, policy, attempt.counted_attempt, may_retry=may_retry)
+        outcome = decide(error, policy, attempt.counted_attempt, may_retry=is_retried)
         if outcome.kind == "dead":
             return outcome._replace(warning=self.warning_if_dead)
         return outcome._replace(warning=self.warning_otherwise)

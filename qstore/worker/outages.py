@@ -1,0 +1,161 @@
+"""Decides whether the error of a task or handler is an outage of the queue's database.
+
+An outage passes by itself, and is no fault of the application. So it is retried, and starts no undo and no fallback.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+import traceback
+from collections.abc import Iterator
+from functools import partial
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.exc import DBAPIError
+
+from qstore.backends.binds import same_database
+from qstore.backends.database import errors
+from qstore.errors import BackendUnsupported, StoreBusy, StoreFull
+from qstore.worker.outcomes import ErrorClasses, Reject, is_retried, is_transient
+
+_ASKS_NOT_TO_WAIT = re.compile(r"\b(NOWAIT|WAIT\s+\d)", re.IGNORECASE)
+
+
+def may_retry(error: BaseException, retry_on: ErrorClasses, engine: Engine, *, has_steps: bool) -> bool:
+    """Whether an error of a task or handler allows another attempt. `engine` has the queue.
+
+    Without steps, a retry repeats all effects outside the database. So there, `retry_on=()` allows only the transient
+    errors, and an error that was raised `from` an outage must be listed.
+    """
+    if retry_on == () and not has_steps:
+        return is_retried(error, retry_on)
+    return is_retried(error, retry_on, partial(is_outage, engine=engine, follows_causes=has_steps))
+
+
+def is_outage(error: BaseException, engine: Engine, *, follows_causes: bool) -> bool:
+    """Whether an error is an outage of the database of `engine`, which has the queue.
+
+    A transient error counts unless it is known to come from another database. Any other error must be known to come
+    from this database. `follows_causes`: whether an error also counts that was raised `from` an outage.
+    """
+    if is_transient(error) and not _is_of_other_database(error, engine):
+        return True
+    candidates = _with_causes(error) if follows_causes else [error]
+    return any(_is_known_outage(candidate, engine) for candidate in candidates)
+
+
+def _is_known_outage(error: BaseException, engine: Engine) -> bool:
+    """Whether an error has one of the kinds of an outage, and is known to come from the database of `engine`."""
+    raised = _untranslated(error)
+    is_read_only = _is_read_only(raised)
+    has_kind_of_outage = (
+        isinstance(error, (StoreBusy, StoreFull))
+        or errors.is_outage(raised)  # a connection is lost or refused, or the pool has none
+        or errors.is_conflict_error(raised)
+        or _is_lock_timeout(raised)
+        or _is_disk_full(raised)
+        or _is_out_of_memory(raised)
+        or _is_cancelled_in_store(raised)
+        or is_read_only
+    )
+    if not has_kind_of_outage:
+        return False
+    source = _source_of(raised) or _source_of(error)
+    if source is None or not _has_database_of(source.engine, engine):
+        return False
+    if not is_read_only:
+        return True
+    # The application can have a second engine for reading, with the same URL. Stores expect a writable one.
+    is_of_store = isinstance(error, BackendUnsupported)
+    expects_writes = is_of_store or source.engine.dialect is engine.dialect
+    return expects_writes and not _is_meant_for_reading(source)
+
+
+def _is_lock_timeout(error: BaseException) -> bool:
+    if errors.sqlstate(error) == "55P03" or errors.mysql_code(error) == errors.MYSQL_LOCK_TIMEOUT:
+        return not _ASKS_NOT_TO_WAIT.search(getattr(error, "statement", None) or "")
+    return errors.is_busy(_of_driver(error))
+
+
+def _is_disk_full(error: BaseException) -> bool:
+    return (
+        _sqlite_code(error) in errors.DISK_FULL_CODES
+        or errors.sqlstate(error) == "53100"
+        or errors.mysql_code(error) in errors.MYSQL_DISK_FULL
+    )
+
+
+def _is_out_of_memory(error: BaseException) -> bool:
+    return errors.sqlstate(error) == "53200" or errors.mysql_code(error) in errors.MYSQL_OUT_OF_MEMORY
+
+
+def _is_cancelled_in_store(error: BaseException) -> bool:
+    """Whether the server has cancelled a statement of qstore. The application's statement can just be too slow."""
+    return errors.is_cancelled_statement(error) and errors.engine_of_store_error(error) is not None
+
+
+def _is_read_only(error: BaseException) -> bool:
+    return (
+        _sqlite_code(error) == sqlite3.SQLITE_READONLY
+        or errors.sqlstate(error) == "25006"
+        or errors.mysql_code(error) in errors.MYSQL_READ_ONLY
+    )
+
+
+def _is_meant_for_reading(source: Connection | Engine) -> bool:
+    """Whether the application has made a connection, an engine or a store read-only."""
+    return bool(source.get_execution_options().get("postgresql_readonly")) or errors.is_read_only(source.engine)
+
+
+def _sqlite_code(error: BaseException) -> int | None:
+    return getattr(_of_driver(error), "sqlite_errorcode", None)
+
+
+def _of_driver(error: BaseException) -> BaseException:
+    return (error.orig if isinstance(error, DBAPIError) else None) or error
+
+
+def _untranslated(error: BaseException) -> BaseException:
+    """Return the error of SQLAlchemy or of the driver from which qstore has made its own error."""
+    if isinstance(error, (StoreBusy, StoreFull, BackendUnsupported)):
+        return error.__cause__ or error
+    return error
+
+
+def _with_causes(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error and the errors from which it was raised, but no `Reject`, which is the application's decision.
+
+    An error of SQLAlchemy is the last one: its cause is the same error, without the statement.
+    """
+    seen = set[int]()
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, Reject) and id(cause) not in seen:
+        seen.add(id(cause))
+        yield cause
+        cause = None if isinstance(cause, DBAPIError) else cause.__cause__
+
+
+def _source_of(error: BaseException) -> Connection | Engine | None:
+    """Return the connection or engine on which a statement has failed, or None if that is unknown."""
+    passed = _passed_by(error)
+    return passed[-1] if passed else errors.engine_of_store_error(error)
+
+
+def _has_database_of(one: Engine, other: Engine) -> bool:
+    """Whether two engines are known to use one database. With a `creator`, the URL does not name the database."""
+    is_copy = one.dialect is other.dialect
+    return is_copy or (bool(one.url.database) and same_database(one, other))
+
+
+def _is_of_other_database(error: BaseException, engine: Engine) -> bool:
+    """Whether an error has passed connections or engines, and all of them have another address than `engine`."""
+    urls = [source.engine.url for source in _passed_by(error)]
+    addresses = [(url.host, url.port, url.database) for url in urls]
+    return bool(addresses) and (engine.url.host, engine.url.port, engine.url.database) not in addresses
+
+
+def _passed_by(error: BaseException) -> list[Connection | Engine]:
+    """Return the connections and engines in a traceback, the innermost last. SQLAlchemy's errors name no engine."""
+    owners = [frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return [owner for owner in owners if isinstance(owner, (Connection, Engine))]
