@@ -184,6 +184,73 @@ def test_the_nearest_base_stands_in_for_a_class_that_is_gone_and_nothing_is_impo
     assert (type(kept), kept.args, "this" in sys.modules) == (Declined, ("old", 17), False)
 
 
+def class_in(module, name, base=Exception):
+    return type(name, (base,), {"__module__": module})
+
+
+def stored_by_earlier_code(create_error):
+    """Return the stored form of an error whose classes no longer exist."""
+    stored = stored_errors.dump(create_error())
+    gc.collect()
+    return stored
+
+
+def test_a_class_that_has_moved_to_another_module_is_found():
+    stored = stored_by_earlier_code(lambda: class_in("billing", "Expired", class_in("billing", "CardError"))("old"))
+    moved = class_in("errors", "Expired", class_in("errors", "CardError"))
+
+    kept = stored_errors.load(stored, refuse)
+
+    assert type(kept) is moved
+    assert kept.args == ("old",)
+
+
+def test_a_base_that_has_moved_stands_in_for_a_class_that_is_gone():
+    stored = stored_by_earlier_code(lambda: class_in("billing", "Stolen", class_in("billing", "BankError"))("old"))
+    moved_base = class_in("errors", "BankError")
+
+    assert type(stored_errors.load(stored, refuse)) is moved_base
+
+
+def test_a_moved_class_that_was_defined_twice_catches_the_error_with_each_definition():
+    stored = stored_by_earlier_code(lambda: class_in("billing", "OfFunction")("old"))
+    first = class_in("errors", "OfFunction")
+    second = class_in("errors", "OfFunction")
+
+    kept = stored_errors.load(stored, refuse)
+
+    assert isinstance(kept, first)
+    assert isinstance(kept, second)
+
+
+def test_a_class_with_the_same_name_and_other_bases_is_not_taken_for_a_moved_class():
+    stored = stored_by_earlier_code(lambda: class_in("billing", "Blocked")("old"))
+    unrelated = class_in("mail", "Blocked", OSError)
+
+    assert not isinstance(stored_errors.load(stored, refuse), unrelated)
+
+
+def test_no_class_is_taken_for_a_moved_class_if_two_modules_have_one_that_fits():
+    stored = stored_by_earlier_code(lambda: class_in("billing", "Overdrawn")("old"))
+    candidates = class_in("errors", "Overdrawn"), class_in("bank", "Overdrawn")
+
+    assert not isinstance(stored_errors.load(stored, refuse), candidates)
+
+
+def test_an_enum_that_has_moved_is_found_by_its_name_and_its_member():
+    def enum_in(module, members):
+        return Enum("CardState", members, module=module)
+
+    stored = stored_by_earlier_code(lambda: Declined(reason=enum_in("billing", "EXPIRED").EXPIRED))
+    moved = enum_in("errors", "EXPIRED")
+    unrelated = enum_in("game", "DEALT")
+
+    reason = stored_errors.load(stored, refuse).args[0]
+
+    assert reason is moved.EXPIRED
+    assert not isinstance(reason, unrelated)
+
+
 def test_a_class_inside_the_task_catches_the_error_of_an_earlier_run(each_app):
     app = each_app
 

@@ -153,16 +153,40 @@ def _name_of(cls: type) -> list[str]:
     return [cls.__module__, cls.__qualname__]
 
 
-def _subclasses(base: type, name: list[str]) -> Iterator[Any]:
-    """Yield the subclasses of `base` with this module and qualified name.
-
-    There can be several, because a class that is defined in a function exists once for each call of the function.
-    """
-    if _name_of(base) == name and _STAND_IN not in vars(base):
+def _subclasses(base: type, qualified_name: str) -> Iterator[Any]:
+    """Yield the subclasses of `base` with this qualified name, in any module."""
+    if base.__qualname__ == qualified_name and _STAND_IN not in vars(base):
         yield base
     subclasses: list[type] = type.__subclasses__(base)
     for subclass in subclasses:
-        yield from _subclasses(subclass, name)
+        yield from _subclasses(subclass, qualified_name)
+
+
+def _find_classes(base: type, name: list[str], fits: Callable[[Any], bool]) -> tuple[Any, ...]:
+    """Return the subclasses of `base` with this module and qualified name.
+
+    There can be several, because a class that is defined in a function exists once for each call of the function.
+    If there is none, the class may have moved. Then this returns the classes that have the qualified name and for which
+    `fits` is true, provided that they are all in one module.
+    """
+    module, qualified_name = name
+    namesakes = dict.fromkeys(_subclasses(base, qualified_name))
+    unmoved = tuple(cls for cls in namesakes if cls.__module__ == module)
+    if unmoved:
+        return unmoved
+    moved = tuple(cls for cls in namesakes if fits(cls))
+    new_modules = {cls.__module__ for cls in moved}
+    return moved if len(new_modules) == 1 else ()
+
+
+def _error_classes(names: list[list[str]]) -> tuple[Any, ...]:
+    """Return the exception classes for the first of these stored names. The other names are those of its bases."""
+    qualified_names = [qualified_name for _, qualified_name in names]
+
+    def has_same_bases(cls: type) -> bool:
+        return [base.__qualname__ for base in cls.__mro__[:-1]] == qualified_names
+
+    return _find_classes(BaseException, names[0], has_same_bases)
 
 
 def _missing(name: str) -> Never:
@@ -186,8 +210,9 @@ class _Loader:
         `_stand_in`.
         """
         attributes = {name: self._value(name, value) for name, value in stored["attributes"].items()}
-        for name in stored["classes"]:
-            classes = tuple(dict.fromkeys(_subclasses(BaseException, name)))
+        names = stored["classes"]
+        for position in range(len(names)):
+            classes = _error_classes(names[position:])
             if not classes:
                 continue
             error = None
@@ -240,7 +265,7 @@ class _Loader:
             case {"response": response}:
                 return _Response(name, self, response)
             case {"enum": cls_name}:
-                for cls in _subclasses(Enum, cls_name):
+                for cls in _find_classes(Enum, cls_name, lambda enum: stored["name"] in enum.__members__):
                     with suppress(KeyError, ValueError, TypeError, AttributeError):
                         if stored["name"] in cls.__members__:
                             return cls[stored["name"]]
