@@ -4,6 +4,7 @@ import asyncio
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from typing import Annotated
 from unittest import mock
 
@@ -12,13 +13,25 @@ from pydantic import BeforeValidator, TypeAdapter
 from sqlalchemy import event, make_url
 from sqlalchemy.orm import Session
 
-from qstore import AsyncLocalKvRepository, InvalidInput, LocalKvRepository, StoreBusy
+from qstore import (
+    AsyncLocalKvRepository,
+    BackendUnsupported,
+    InvalidInput,
+    LocalKvRepository,
+    StoreBusy,
+    StoreFull,
+    open_async_engine,
+    open_engine,
+)
 from qstore.localkv.caches import cache as caching
 from qstore.localkv.caches.layout import digest
 from qstore.localkv.lock_state import lock_observer
+from tests.support.awaiting import EventLoop
 from tests.support.conditions import PATIENCE, wait_until
 from tests.support.databases import async_url
 from tests.support.processes import children
+from tests.support.situations import disposed
+from tests.support.twins import each_twin
 
 only_sqlite = pytest.mark.parametrize("kv_url", ["sqlite"], indirect=True)
 
@@ -40,6 +53,26 @@ def get_or_compute(request, kv, kv_url):
         return kv.cache("prices", object, ttl=60).get_or_compute("pear", compute, **options)
 
     return run
+
+
+def fail_each_put(monkeypatch, error):
+    monkeypatch.setattr(LocalKvRepository, "put", mock.Mock(side_effect=error))
+    monkeypatch.setattr(AsyncLocalKvRepository, "put", mock.AsyncMock(side_effect=error))
+
+
+@contextmanager
+def read_only_cache(url, twin):
+    """Yield a cache whose writes the database refuses. Its methods need no `await`."""
+    if twin == "sync":
+        with disposed(open_engine(url, read_only=True)) as engine:
+            yield LocalKvRepository(engine).cache("prices", int, ttl=60)
+        return
+    with closing(EventLoop()) as loop:
+        async_engine = open_async_engine(async_url(make_url(url)), read_only=True)
+        try:
+            yield loop.sync(AsyncLocalKvRepository(async_engine)).cache("prices", int, ttl=60)
+        finally:
+            loop.run(async_engine.dispose())
 
 
 @only_sqlite
@@ -68,10 +101,45 @@ def test_a_caller_computes_by_itself_after_its_wait(get_or_compute, kv):
 @only_sqlite
 @pytest.mark.parametrize("wait", [None, PATIENCE])
 def test_a_busy_store_does_not_cost_the_computed_value(get_or_compute, monkeypatch, caplog, wait):
-    monkeypatch.setattr(LocalKvRepository, "put", mock.Mock(side_effect=StoreBusy("locked")))
-    monkeypatch.setattr(AsyncLocalKvRepository, "put", mock.AsyncMock(side_effect=StoreBusy("locked")))
+    fail_each_put(monkeypatch, StoreBusy("locked"))
     assert get_or_compute(lambda: 50, wait=wait) == 50
     assert "cannot store" in caplog.text
+
+
+@pytest.mark.parametrize("wait", [None, PATIENCE])
+@only_sqlite
+def test_a_full_disk_does_not_cost_the_computed_value(get_or_compute, monkeypatch, caplog, wait):
+    fail_each_put(monkeypatch, StoreFull("the disk is full"))
+    assert get_or_compute(lambda: 50, wait=wait) == 50
+    assert "the disk is full" in caplog.text
+    assert "a file of their own" not in caplog.text
+
+
+@pytest.mark.parametrize("wait", [None, PATIENCE])
+@each_twin
+def test_a_read_only_database_does_not_cost_the_computed_value(kv_url, twin, caplog, wait):
+    with read_only_cache(kv_url, twin) as prices:
+        compute = mock.Mock(return_value=50) if twin == "sync" else mock.AsyncMock(return_value=50)
+        assert prices.get_or_compute("pear", compute, wait=wait) == 50
+        with pytest.raises(BackendUnsupported):
+            prices.put("pear", 50)
+    assert "cannot store" in caplog.text
+    assert "a file of their own" not in caplog.text
+
+
+@pytest.mark.parametrize("wait", [None, PATIENCE])
+@only_sqlite
+def test_an_unsupported_set_up_is_still_raised(get_or_compute, monkeypatch, wait):
+    fail_each_put(monkeypatch, BackendUnsupported("this driver is too old"))
+    with pytest.raises(BackendUnsupported):
+        get_or_compute(lambda: 50, wait=wait)
+
+
+def test_only_a_busy_sqlite_file_gets_the_advice_of_another_file(kv, kv_url, monkeypatch, caplog):
+    fail_each_put(monkeypatch, StoreBusy("locked"))
+    kv.cache("prices", int, ttl=60).get_or_compute("pear", lambda: 50)
+    has_advice = "a file of their own" in caplog.text
+    assert has_advice == kv_url.startswith("sqlite")
 
 
 def miss_ten_times(ready, url, is_async):

@@ -75,7 +75,7 @@ class TypedCache(Generic[T]):
     ) -> T:
         """Return the value of a key. If it is missing, compute and store it.
 
-        If storing raises StoreBusy, this logs a warning, and returns the value.
+        If the database is busy, full or read-only, this logs a warning, and returns the value.
 
         Args:
             key: Any text.
@@ -101,7 +101,7 @@ class TypedCache(Generic[T]):
         if not isinstance(value, NoValue):
             return value
         computed = compute()
-        in_sequence(self._entries.put_unless_busy(key, computed, lifetime))
+        in_sequence(self._entries.put_unless_refused(key, computed, lifetime))
         return computed
 
 
@@ -161,7 +161,7 @@ class AsyncTypedCache(Generic[T]):
         if not isawaitable(computing):
             raise InvalidType.of("compute", compute, "an async function without arguments")
         computed = await computing
-        await await_sequence(self._entries.put_unless_busy(key, computed, lifetime))
+        await await_sequence(self._entries.put_unless_refused(key, computed, lifetime))
         return computed
 
 

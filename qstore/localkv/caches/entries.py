@@ -9,8 +9,9 @@ from typing import Generic, Protocol, TypeVar
 from pydantic import TypeAdapter
 
 from qstore.backends.database.errors import in_one_line
+from qstore.backends.database.refusals import is_write_refused
 from qstore.common.validation import Seconds, adapter_for
-from qstore.errors import InvalidInput, InvalidType, PayloadTooLarge, StoreBusy
+from qstore.errors import InvalidInput, InvalidType, PayloadTooLarge, QstoreError, StoreBusy
 from qstore.localkv.arguments import OWN_PREFIX, check_ttl
 from qstore.localkv.caches.eviction import Table, bound_of, log
 from qstore.localkv.caches.layout import HASHED, digest, pack, prefix_of, unpack
@@ -117,15 +118,21 @@ class Entries(Generic[T]):
             yield from self._bound.after_write(self._table_of(), [len(stored)])
         return True
 
-    def put_unless_busy(self, key: str, value: T, ttl: Seconds | None) -> Operations[None]:
+    def put_unless_refused(self, key: str, value: T, ttl: Seconds | None) -> Operations[None]:
         """Store a computed value, which the caller can also use if that fails."""
         try:
             is_stored = yield from self.put(key, value, ttl)
             if not is_stored:
                 yield from self._report_too_large(self.stored_key(key))
-        except StoreBusy as error:
-            text = "cannot store a value under %r. On SQLite, give caches a file of their own: %s"
-            log.warning(text, self._prefix, in_one_line(error.__cause__ or error))
+        except QstoreError as error:
+            if not is_write_refused(error):
+                raise
+            self._report_refusal(error)
+
+    def _report_refusal(self, error: QstoreError) -> None:
+        is_busy_file = isinstance(error, StoreBusy) and self._table_of().database.dialect == "sqlite"
+        advice = ". On SQLite, give caches a file of their own" if is_busy_file else ""
+        log.warning("cannot store a value under %r%s: %s", self._prefix, advice, in_one_line(error.__cause__ or error))
 
     def _report_too_large(self, stored_key: str) -> Operations[None]:
         text = "a value under %r has more than %d bytes, so each caller computes it"

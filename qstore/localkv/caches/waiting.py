@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Generic, TypeVar
 
-from qstore.errors import StoreBusy
+from qstore.backends.database.refusals import is_write_refused
+from qstore.errors import QstoreError
 from qstore.localkv.caches.entries import Entries
 from qstore.localkv.lock_state import polling_pauses, waits_for_turn
 from qstore.localkv.locks import AsyncValueLock, ValueLock
@@ -30,7 +31,7 @@ class NoValue(Enum):
     HAS_LOCK = auto()
     """The caller has taken the lock, and computes the value for all."""
     NOT_COMING = auto()
-    """The value is too large to be stored, or the store is busy. So each caller computes it."""
+    """The value is too large to be stored, or the database refuses writes. So each caller computes it."""
 
 
 @dataclass
@@ -65,7 +66,9 @@ class Waiter(Generic[T]):
                 return NoValue.HAS_LOCK
             schema = yield self._lock._read_schema()
             return (yield from self._take_turns(self._lock._waiters_id(schema, self._loop()), deadline))
-        except StoreBusy:
+        except QstoreError as error:
+            if not is_write_refused(error):
+                raise
             return NoValue.NOT_COMING
 
     def _take_turns(self, waiters: object, deadline: float) -> Operations[T | NoValue]:
