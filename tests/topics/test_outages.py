@@ -6,7 +6,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from threading import Thread
 from unittest import mock
@@ -18,7 +18,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 import qstore
 from qstore import AsyncLocalKvRepository, LocalKvRepository
 from qstore.backends.database.feeds import Feeds
-from qstore.localkv.topics import subscription
+from qstore.localkv.topics import reading, subscription
+from qstore.localkv.topics.layout import entry_key, head_key
 from tests.support import mysql, postgres
 from tests.support.conditions import PATIENCE, wait_until
 from tests.support.databases import empty_database
@@ -219,6 +220,46 @@ def test_each_outage_is_logged_once(engine, watcher, driver, caplog):
         wait_until(lambda: len(warnings_of(caplog)) == 2)
         publish(engine, "end")
         assert subscriber.wait_for_end() == ["before", "during", "end"]
+
+
+def lose_last_entry(engine):
+    """Leave the topic as it is on a standby that lacks the last commit."""
+    kv = stores.localkv(engine)
+    last_id = kv.topic("room", str).last_id()
+    kv.delete(entry_key("room", last_id))
+    kv.put(head_key("room"), b"%d" % (last_id - 1))
+    engine.dispose()
+
+
+@each_server
+def test_a_subscriber_notices_lost_commits_right_after_an_outage(engine, watcher, driver, monkeypatch):
+    monkeypatch.setattr(reading, "CHECK_INTERVAL", 3600)
+    subscriber = waiting_subscriber(engine, watcher, engine.url, driver)
+    publish(engine, "lost")
+    subscriber.wait_for("before", "lost")
+    lose_last_entry(engine)
+    end_sessions(engine.url)
+    with pytest.raises(qstore.EntriesMissed):
+        subscriber.wait_for_end()
+
+
+@pytest.mark.postgresql
+@pytest.mark.parametrize("database", ["postgresql"])
+def test_a_subscriber_that_was_busy_during_an_outage_notices_lost_commits(engine, watcher, monkeypatch):
+    monkeypatch.setattr(reading, "CHECK_INTERVAL", 3600)
+    publish(engine, "before", "lost")
+    with LocalKvRepository.open(engine.url) as kv, ThreadPoolExecutor(1) as threads:
+        busy = kv.topic("room", str).subscribe(after=0, wait=PATIENCE)
+        assert [next(busy).value, next(busy).value] == ["before", "lost"]
+        waiting = threads.submit(next, kv.topic("hall", str).subscribe(after=0, wait=PATIENCE))
+        wait_until(lambda: watcher["polls"])
+        lose_last_entry(engine)
+        end_sessions(engine.url)
+        wait_until(lambda: watcher["failures"])
+        stores.localkv(engine).topic("hall", str).publish("after")
+        assert waiting.result().value == "after"
+        with pytest.raises(qstore.EntriesMissed):
+            next(busy)
 
 
 @pytest.fixture

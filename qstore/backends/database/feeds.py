@@ -41,6 +41,9 @@ class Feed(Protocol):
     def poll(self, read: Read) -> FeedPoll:
         """Read for the readers, and wake those for which there is a result."""
 
+    def note_lost_connection(self) -> None:
+        """Note that the next poll can reach another server, which lacks the last commits."""
+
     def wake_all(self, *, has_failed: bool) -> None:
         """Wake all readers without a result. After a failure, each one reads by itself, and so gets the error."""
 
@@ -91,6 +94,8 @@ class Feeds:
 
     def note_failure(self, error: Exception) -> None:
         """Log the first of a series of errors. During an outage, the readers go on waiting for the watcher."""
+        for feed in self._feeds.copy().values():  # also without readers, which can be busy with their last result
+            feed.note_lost_connection()
         feeds = self._with_readers()
         if feeds and not self._is_failing:
             self._is_failing = True

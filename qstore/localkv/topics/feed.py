@@ -49,6 +49,8 @@ class TopicFeed:
         """The watches that are new, or whose topic has had a hint, since the last poll."""
         self._hint_poll = None if operations.hints is None else HintPoll(context, operations.hints)
         self._full_poll = FullPoll(in_parts=self._hint_poll is not None)
+        self._disconnected_at = -math.inf
+        """When the watcher has last lost its connection, as a time of `time.time`."""
 
     @property
     def has_readers(self) -> bool:
@@ -107,7 +109,8 @@ class TopicFeed:
         next_in = math.inf if self._waiting <= watches else self._full_poll.due_at - now
         if not watches:
             return FeedPoll(has_delivered=False, next_in=next_in)
-        pages = read(self._context, poll_pages, self._operations.keys, _positions(watches), _positions(urgent))
+        keys = self._operations.keys
+        pages = read(self._context, poll_pages, keys, _positions(watches), _positions(urgent), self._disconnected_at)
         has_delivered = False
         for watch in watches:
             page: Page | None = pages.get(watch.position)
@@ -117,6 +120,11 @@ class TopicFeed:
             elif page is not None:
                 watch.position = page.position
         return FeedPoll(has_delivered, next_in)
+
+    def note_lost_connection(self) -> None:
+        """Let the next poll compare each position with its head, before new entries reuse the ids of lost entries."""
+        self._disconnected_at = time.time()
+        self._due.update(self._waiting.copy())
 
     def wake_all(self, *, has_failed: bool) -> None:
         """Wake all subscribers without a page."""

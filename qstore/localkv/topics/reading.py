@@ -77,15 +77,21 @@ def read_pages(tx: Transaction, keys: LocalKvOperations, positions: Collection[P
 
 
 def poll_pages(
-    tx: Transaction, keys: LocalKvOperations, positions: Collection[Position], active: Collection[Position]
+    tx: Transaction,
+    keys: LocalKvOperations,
+    positions: Collection[Position],
+    active: Collection[Position],
+    disconnected_at: float,
 ) -> dict[Position, Page]:
     """As `read_pages`, for subscribers that wait. It leaves out the positions at which nothing has changed.
 
     One statement asks for the key that the next publish creates. For the `active` positions, it also asks for the key
-    after that, so that a single new entry needs no further statement.
+    after that, so that a single new entry needs no further statement. A position that was last read before
+    `disconnected_at` is compared with the head, because a failover can have lost the last entries.
     """
     now = time.time()
-    unchecked = [position for position in positions if position.at_end_since < now - CHECK_INTERVAL]
+    trusted_after = max(now - CHECK_INTERVAL, disconnected_at)
+    unchecked = [position for position in positions if position.at_end_since <= trusted_after]
     next_keys = {position: _next_key(position) for position in set(positions).difference(unchecked)}
     second_keys = {position: entry_key(position.topic, position.after + 2) for position in active if position.after}
     found = _get(tx, keys, [*next_keys.values(), *second_keys.values()])
