@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import socket
 import threading
@@ -56,6 +57,8 @@ class _Cursor:
 
     python-socketio starts to listen when the first client connects, and does not wait for the listener. So the entries
     that exist at the first read can already be meant for that client. The cursor recognizes these by their time.
+    If the database has lost commits, ids repeat. The cursor then starts again, and recognizes new entries in the same
+    way.
     """
 
     def __init__(self, topic: str) -> None:
@@ -63,6 +66,8 @@ class _Cursor:
         self._topic = topic
         self._started_at = time.time()
         self._first_last_id: int | None = None
+        self._newest_at = -math.inf
+        """The latest time of the entries that were read."""
         self._misses = 0
         """How often in a row the next entry had expired."""
 
@@ -74,14 +79,19 @@ class _Cursor:
     def advance(self, entry: TopicEntry[_Emitted]) -> None:
         """Move to an entry."""
         self.after = entry.id
+        self._newest_at = max(self._newest_at, entry.value.at)
         self._misses = 0
 
     def is_for_clients(self, entry: TopicEntry[_Emitted]) -> bool:
-        """Return whether an entry was emitted after the first client connected."""
+        """Return whether an entry was emitted after the first client connected, and was not sent yet."""
         return entry.id > (self._first_last_id or 0) or entry.value.at >= self._started_at
 
     def recover(self, error: Exception) -> float:
         """Move past the entries that an error is about. Returns the seconds to wait before the next read."""
+        if isinstance(error, EntriesMissed) and error.last_id < self.after:
+            _log.warning("topic %r: the database has lost its latest events, for example in a failover", self._topic)
+            self._start_again(error)
+            return 0
         if isinstance(error, EntriesMissed):
             were_before_start = self.after <= error.resume_after <= (self._first_last_id or 0)
             if not were_before_start:
@@ -96,6 +106,12 @@ class _Cursor:
             return 0
         _log.warning("topic %r: cannot read events, trying again in %g s: %s", self._topic, _RETRY_DELAY, error)
         return _RETRY_DELAY
+
+    def _start_again(self, error: EntriesMissed) -> None:
+        """Go back to the oldest entry that is kept. Of the existing entries, only those with a later time are new."""
+        self.after = error.resume_after
+        self._first_last_id = error.last_id
+        self._started_at = max(self._started_at, math.nextafter(self._newest_at, math.inf))
 
 
 class QstoreManager(PubSubManager):  # type: ignore[misc]  # python-socketio has no types

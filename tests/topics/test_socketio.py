@@ -35,7 +35,7 @@ from qstore.contrib import shared_stores
 from qstore.contrib import socketio as managers
 from qstore.contrib.socketio import AsyncQstoreManager, QstoreManager
 from qstore.localkv.topics import reading
-from qstore.localkv.topics.layout import entry_key
+from qstore.localkv.topics.layout import entry_key, head_key
 from tests.support import postgres
 from tests.support.conditions import PATIENCE, wait_until
 from tests.support.situations import ROOT, disposed
@@ -188,6 +188,32 @@ def test_a_server_warns_about_expired_and_undecodable_entries_and_goes_on(
     expired, undecodable = warnings_in(caplog)
     assert "have expired" in expired
     assert "does not fit the type" in undecodable
+
+
+@pytest.mark.exhaustive_if(kv_url="mysql")
+def test_after_lost_commits_the_clients_get_the_new_events_and_no_old_one_again(
+    listening, kv_url, kv, kv_engine, emit, caplog
+):
+    with listening(kv_url) as listener:
+        listener.go()
+        emit("old")
+        replicated_head = kv.get(head_key(TOPIC))
+        emit("lost")
+        emit("lost")
+        assert [listener.next() for _ in range(3)] == ["old", "lost", "lost"]
+        lost_at = time.time()
+        wait_until(lambda: time.time() > lost_at)
+        with kv_engine.begin() as connection:
+            joined = kv.within(connection)
+            joined.delete(entry_key(TOPIC, int(replicated_head) + 1))
+            joined.delete(entry_key(TOPIC, int(replicated_head) + 2))
+            joined.put(head_key(TOPIC), replicated_head)
+            QstoreManager(localkv=joined, write_only=True).emit("before the server has noticed", None)
+        assert listener.next() == "before the server has noticed"
+        kv.topic(TOPIC, dict).publish({"at": 0, "message": json.dumps({"method": "emit", "event": "slow clock"})})
+        assert listener.next() == "slow clock"
+    [warning] = warnings_in(caplog)
+    assert "has lost" in warning
 
 
 def test_the_largest_events_of_a_client_reach_the_other_servers(listening, kv_url, kv, emit):
