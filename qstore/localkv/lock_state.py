@@ -21,6 +21,7 @@ from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.database.cancellation import run_in_background
 from qstore.backends.database.errors import in_one_line, is_disconnect
+from qstore.backends.database.refusals import has_failed_to_connect
 from qstore.common.validation import Seconds, check_text, seconds
 from qstore.errors import InvalidInput, LockLost, LockTimeout, QstoreError, StoreBusy
 from qstore.localkv.arguments import LONGEST_KEY, OWN_PREFIX
@@ -144,7 +145,8 @@ class Hold:
         """Log that the key stays until it expires."""
         text = "the lock %r cannot be released, and expires within %g s: %s"
         reason = in_one_line(error)
-        is_blocked = isinstance(error, StoreBusy) and not is_disconnect(error.__cause__ or error)
+        has_no_connection = is_disconnect(error.__cause__ or error) or has_failed_to_connect(error)
+        is_blocked = isinstance(error, StoreBusy) and not has_no_connection
         if is_blocked:  # the error's own advice, to join the transaction, does not hold for a lock
             reason = "an open transaction blocks its key. On SQLite, give locks a file of their own"
         log.warning(text, self._name, self._ttl, reason)

@@ -6,7 +6,7 @@ import asyncio
 import threading
 import time
 from functools import partial
-from typing import Self
+from typing import Any, Self
 
 from qstore.backends.database.cancellation import finish_if_cancelled
 from qstore.errors import LockLost, QstoreError
@@ -107,13 +107,17 @@ class Lock(BaseLock):
     def _renew(self, hold: Hold) -> None:
         while not hold.released.wait(hold.until_renewal()) and hold.is_valid:
             try:
-                with hold.connections.turn() as kv:
-                    sent_at = time.monotonic()
-                    has_token = hold.as_owner(partial(kv._renew, self._key, hold.value, self._ttl))
+                hold.connections.run(partial(self._renew_key, hold))
             except Exception as error:  # noqa: BLE001  it becomes the cause of LockLost
                 hold.note_failed_renewal(error)
-            else:
-                hold.note_renewal(sent_at, has_token=has_token)
+
+    def _renew_key(self, hold: Hold, kv: Any) -> None:
+        sent_at = time.monotonic()
+        has_token = hold.as_owner(partial(kv._renew, self._key, hold.value, self._ttl))
+        hold.note_renewal(sent_at, has_token=has_token)
+
+    def _delete_key(self, hold: Hold, kv: Any) -> bool:
+        return hold.as_owner(partial(kv.delete, self._key, if_value=hold.value))
 
     def _end(self, hold: Hold) -> bool:
         """Delete the key if it has the token. Returns whether the lock was held until now."""
@@ -122,8 +126,7 @@ class Lock(BaseLock):
         hold.note_released()
         self._end_reservation(hold)
         try:
-            with hold.connections.turn(is_last=True) as kv:
-                had_token = hold.as_owner(partial(kv.delete, self._key, if_value=hold.value))
+            had_token = hold.connections.run(partial(self._delete_key, hold), is_last=True)
         except Exception as error:  # noqa: BLE001  the owner's work is done, and the key expires
             hold.note_failed_release(error)
             return was_valid
@@ -217,13 +220,17 @@ class AsyncLock(BaseLock):
             if not hold.is_valid:
                 return
             try:
-                async with hold.connections.async_turn() as kv:
-                    sent_at = time.monotonic()
-                    has_token = await finish_if_cancelled(kv._renew(self._key, hold.value, self._ttl))
+                await hold.connections.run_async(partial(self._renew_key, hold))
             except Exception as error:  # noqa: BLE001  it becomes the cause of LockLost
                 hold.note_failed_renewal(error)
-            else:
-                hold.note_renewal(sent_at, has_token=has_token)
+
+    async def _renew_key(self, hold: Hold, kv: Any) -> None:
+        sent_at = time.monotonic()
+        has_token = await finish_if_cancelled(kv._renew(self._key, hold.value, self._ttl))
+        hold.note_renewal(sent_at, has_token=has_token)
+
+    async def _delete_key(self, hold: Hold, kv: Any) -> bool:
+        return await hold.as_async_owner(partial(kv.delete, self._key, if_value=hold.value))
 
     async def _end(self, hold: Hold) -> bool:
         was_valid = hold.is_valid
@@ -233,8 +240,7 @@ class AsyncLock(BaseLock):
             hold.renewals.cancel()
             await asyncio.wait([hold.renewals])
         try:
-            async with hold.connections.async_turn(is_last=True) as kv:
-                had_token = await hold.as_async_owner(partial(kv.delete, self._key, if_value=hold.value))
+            had_token = await hold.connections.run_async(partial(self._delete_key, hold), is_last=True)
         except Exception as error:  # noqa: BLE001  the owner's work is done, and the key expires
             hold.note_failed_release(error)
             return was_valid

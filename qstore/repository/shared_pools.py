@@ -1,6 +1,7 @@
 """A small pool beside an application's engine, for short writes that must not wait for the application's connections.
 
 The locks of an engine share it for their renewals and releases, so the number of connections does not grow with them.
+If the server refuses this pool a new connection, a write takes an idle connection of the application's pool.
 """
 
 from __future__ import annotations
@@ -8,20 +9,26 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
-from typing import Any
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Engine, QueuePool, event
 
 from qstore.backends.backend import backend_of
 from qstore.backends.database.cancellation import finish_if_cancelled
+from qstore.backends.database.refusals import has_failed_to_connect
 from qstore.compat.sqlalchemy import greenlet_spawn, original_engine
 from qstore.repository.base import AsyncRepository, Repository
 from qstore.repository.connections import engine_behind, needs_dedicated_pool, on_engine
 
+R = TypeVar("R")
+
 MOST_CONNECTIONS = 3
+
+LONGEST_REFUSAL = 2.0
+"""Seconds within which a server refuses a connection. A later error is a timeout, so open connections can hang too."""
 
 _Scope = tuple[Engine, int, asyncio.AbstractEventLoop | None]
 """The engine of a pool, and the process and the event loop in which its connections work."""
@@ -94,35 +101,53 @@ class PoolShare:
             self._kept_open = _pool_of(engine_behind(self._repository))
             self._kept_open.users.add(self)
 
-    @contextmanager
-    def turn(self, *, is_last: bool = False) -> Iterator[Any]:
-        """Wait for a free connection, and yield the sync repository for one operation."""
+    def run(self, operation: Callable[[Any], R], *, is_last: bool = False) -> R:
+        """Wait for a free connection, and call `operation` with the sync repository for one write."""
         if not self._needs_pool:
-            yield self._repository
-            return
+            return operation(self._repository)
         turn = self._begin_turn(is_last=is_last)
         try:
             with turn.shared.turns:
-                yield turn.repository
+                started_at = time.monotonic()
+                try:
+                    return operation(turn.repository)
+                except Exception as error:
+                    if not self._can_use_application_pool(error, started_at):
+                        raise
+                return operation(self._repository)
         finally:
             must_close = turn.shared.leave(turn)
             if must_close:
                 turn.shared.pool.dispose()
 
-    @asynccontextmanager
-    async def async_turn(self, *, is_last: bool = False) -> AsyncIterator[Any]:
-        """As `turn`, for an async repository."""
+    async def run_async(self, operation: Callable[[Any], Awaitable[R]], *, is_last: bool = False) -> R:
+        """As `run`, for an async repository."""
         if not self._needs_pool:
-            yield self._repository
-            return
+            return await operation(self._repository)
         turn = self._begin_turn(is_last=is_last)
         try:
             async with turn.shared.turns:
-                yield turn.repository
+                started_at = time.monotonic()
+                try:
+                    return await operation(turn.repository)
+                except Exception as error:
+                    if not self._can_use_application_pool(error, started_at):
+                        raise
+                return await operation(self._repository)
         finally:
             must_close = turn.shared.leave(turn)
             if must_close:
                 await finish_if_cancelled(greenlet_spawn(turn.shared.pool.dispose))
+
+    def _can_use_application_pool(self, error: Exception, started_at: float) -> bool:
+        """Whether the server has refused a new connection, as at its limit, and the application has an idle one.
+
+        A write never waits for the application's pool, because the lock's owner can hold its only connection.
+        """
+        is_refused = has_failed_to_connect(error) and time.monotonic() - started_at < LONGEST_REFUSAL
+        pool = engine_behind(self._repository).pool
+        has_idle_connection = isinstance(pool, QueuePool) and pool.checkedin() > 0
+        return is_refused and has_idle_connection
 
     def _begin_turn(self, *, is_last: bool) -> _Turn:
         turn = _Turn(self._repository, self._kept_open)
