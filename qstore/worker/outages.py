@@ -20,6 +20,7 @@ from qstore.errors import BackendUnsupported, StoreBusy, StoreFull
 from qstore.worker.outcomes import ErrorClasses, Reject, is_retried, is_transient
 
 _ASKS_NOT_TO_WAIT = re.compile(r"\b(NOWAIT|WAIT\s+\d)", re.IGNORECASE)
+_NOWAIT_ON_POSTGRESQL = "could not obtain lock"
 
 
 def may_retry(error: BaseException, retry_on: ErrorClasses, engine: Engine, *, has_steps: bool) -> bool:
@@ -52,6 +53,7 @@ def _is_known_outage(error: BaseException, engine: Engine) -> bool:
     has_kind_of_outage = (
         isinstance(error, (StoreBusy, StoreFull))
         or errors.is_outage(raised)  # a connection is lost or refused, or the pool has none
+        or errors.mysql_code(raised) in errors.MYSQL_TOO_MANY_CONNECTIONS
         or errors.is_conflict_error(raised)
         or _is_lock_timeout(raised)
         or _is_disk_full(raised)
@@ -74,8 +76,14 @@ def _is_known_outage(error: BaseException, engine: Engine) -> bool:
 
 def _is_lock_timeout(error: BaseException) -> bool:
     if errors.sqlstate(error) == "55P03" or errors.mysql_code(error) == errors.MYSQL_LOCK_TIMEOUT:
-        return not _ASKS_NOT_TO_WAIT.search(getattr(error, "statement", None) or "")
+        return not _has_refused_to_wait(error)
     return errors.is_busy(_of_driver(error))
+
+
+def _has_refused_to_wait(error: BaseException) -> bool:
+    """Whether the application has asked for an error in place of a lock. It has the code of a lock timeout."""
+    statement = getattr(error, "statement", None) or ""  # it is missing or another one for a cursor or a function
+    return bool(_ASKS_NOT_TO_WAIT.search(statement)) or _NOWAIT_ON_POSTGRESQL in str(_of_driver(error))
 
 
 def _is_disk_full(error: BaseException) -> bool:
@@ -124,16 +132,23 @@ def _untranslated(error: BaseException) -> BaseException:
 
 
 def _with_causes(error: BaseException) -> Iterator[BaseException]:
-    """Yield an error and the errors from which it was raised, but no `Reject`, which is the application's decision.
+    """Yield an error, the errors from which it was raised, and the members of the groups among them.
 
-    An error of SQLAlchemy is the last one: its cause is the same error, without the statement.
+    This stops at a `Reject`, which is the application's decision. It also leaves out the cause of SQLAlchemy's error,
+    which is the same error without the statement.
     """
     seen = set[int]()
-    cause: BaseException | None = error
-    while cause is not None and not isinstance(cause, Reject) and id(cause) not in seen:
-        seen.add(id(cause))
-        yield cause
-        cause = None if isinstance(cause, DBAPIError) else cause.__cause__
+    left = [error]
+    while left:
+        current = left.pop()
+        if isinstance(current, Reject) or id(current) in seen:
+            continue
+        seen.add(id(current))
+        yield current
+        if current.__cause__ is not None and not isinstance(current, DBAPIError):
+            left.append(current.__cause__)
+        if isinstance(current, BaseExceptionGroup):
+            left += current.exceptions
 
 
 def _source_of(error: BaseException) -> Connection | Engine | None:

@@ -195,6 +195,18 @@ def test_an_error_from_a_locked_file_starts_no_fallback(app, engine_for, writer)
     assert run_workflow(app, wrapped(write)) == RETRIED
 
 
+@pytest.mark.parametrize("app", ["sqlite"], indirect=True)
+def test_an_error_from_store_busy_starts_no_fallback_whatever_its_cause(app):
+    def time_out(*_):
+        raise qstore.StoreBusy("repeat the call")
+
+    def write(session):
+        event.listen(session.connection(), "before_cursor_execute", time_out)
+        session.execute(insert(Note).values(text="paid"))
+
+    assert run_workflow(app, wrapped(write)) == RETRIED
+
+
 @each_server
 def test_an_error_from_a_lost_connection_starts_no_fallback(app):
     end = "SELECT pg_terminate_backend(pg_backend_pid())" if app.engine.name == "postgresql" else "KILL connection_id()"
@@ -242,6 +254,21 @@ def test_a_cancelled_statement_of_qstore_starts_no_fallback(app, engine_for, rea
                 app.tasks.stores.localkv(session if reader == "localkv" else engine).get("key")
 
     assert run_workflow(app, read) == RETRIED
+
+
+@pytest.mark.parametrize("app", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_workflow_is_retried_after_a_group_with_an_outage_and_an_error_of_its_own(app, is_wrapped):
+    def fail_twice(session):
+        try:
+            read_only(session)
+        except SQLAlchemyError as error:
+            group = ExceptionGroup("failed", [error, KeyError()])
+        if is_wrapped:
+            raise RepositoryError from group
+        raise group
+
+    assert run_workflow(app, fail_twice) == RETRIED
 
 
 @each_database
@@ -302,6 +329,18 @@ def test_a_lock_that_the_application_does_not_wait_for_takes_the_fallback(app, l
                 session.execute(text(f"{failing_statement(app.engine.name, 'lock timeout')} /* FOR UPDATE {lock} */"))
 
     assert run_workflow(app, lock_order) == FALLBACK
+
+
+@pytest.mark.parametrize("app", [POSTGRESQL], indirect=True)
+def test_nowait_in_a_function_of_the_database_takes_the_fallback(app):
+    def lock_notes(session):
+        body = "BEGIN LOCK notes NOWAIT; END"
+        session.execute(text(f"CREATE FUNCTION pg_temp.grab() RETURNS void LANGUAGE plpgsql AS '{body}'"))
+        with app.engine.begin() as request:
+            request.execute(select(Note))
+            session.execute(text("SELECT pg_temp.grab()"))
+
+    assert run_workflow(app, lock_notes) == FALLBACK
 
 
 @each_database
