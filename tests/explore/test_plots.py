@@ -100,6 +100,21 @@ def test_plot_groups_shows_that_one_message_of_a_group_is_in_flight(view: View) 
     }
 
 
+def test_plot_groups_names_the_state_of_each_group(view: View) -> None:
+    assert labels(view.plot_groups()) == ["2 (delayed)", "2 (ready)", "2 (in flight)", "2 (ready)"]
+
+
+def test_the_label_of_a_long_bar_stays_clear_of_the_legend(tmp_path: Path) -> None:
+    with TransportRepository.open(tmp_path) as transport, open_view(tmp_path) as view:
+        transport.publish_many([("a customer with a long name", Event(kind="k"))] * 1_000)
+        transport.claim("w", 60)
+        ax = view.plot_groups()
+    ax.figure.draw_without_rendering()
+    [label] = ax.texts
+    assert label.get_text() == "1,000 (in flight)"
+    assert label.get_window_extent().x1 < ax.get_window_extent().x1
+
+
 def test_a_plot_of_empty_stores_says_so(tmp_path: Path) -> None:
     TransportRepository.open(tmp_path / "transport.sqlite").close()
     LocalQueueRepository.open(tmp_path).close()

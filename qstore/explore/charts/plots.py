@@ -45,8 +45,10 @@ def groups(shown: Sequence[tuple[str, str, int]], total: int, ax: Axes | None) -
     """Draw a bar for each of the groups with the most messages, split by the state of the messages."""
     ax = _axes(ax, len(shown))
     counts = [_states_in_group(state, count) for _, state, count in shown]
-    _stacked(ax, [_short(escape(name)) for name, _, _ in shown], counts, with_totals=True)
-    ax.set_xlabel("messages")
+    # Only one message has the group's state, and its colour is invisible in a long bar.
+    labels = [f"{count:,} ({state})" for _, state, count in shown]
+    _stacked(ax, [_short(escape(name)) for name, _, _ in shown], counts, labels=labels)
+    ax.set_xlabel("messages (state of the group)")
     scope = f"the {len(shown):,} largest of {total:,} groups" if total > len(shown) else "each group"
     ax.set_title(f"Messages in {scope}, by state", loc="left")
     return ax
@@ -106,7 +108,8 @@ def age(kind: str, names: Sequence[str], counted: Sequence[Sequence[Any]], ax: A
     filled = [place for place, each in enumerate(counts) if each]
     shown = slice(filled[0], filled[-1] + 1) if filled else slice(0)
     ax = _axes(ax, len(bars[shown]))
-    _stacked(ax, bars[shown], counts[shown], with_totals=True)
+    totals = [f"{sum(states.values()):,}" for states in counts[shown]]
+    _stacked(ax, bars[shown], counts[shown], labels=totals)
     ax.set_xlabel("messages" if kind == "queue" else "groups")
     subject = names[0] if len(names) == 1 else f"{len(names)} queues"
     title = f"{subject}: time since {'sending' if kind == 'queue' else 'the last claim of each group'}"
@@ -152,9 +155,9 @@ def _stacked(
     counts: Sequence[Mapping[str, int]],
     *,
     height: float = 0.8,
-    with_totals: bool = False,
+    labels: Sequence[str] = (),
 ) -> None:
-    """Draw horizontal stacked bars and a legend of the states."""
+    """Draw horizontal stacked bars and a legend of the states. `labels`: a text for the end of each bar."""
     places = range(len(names))
     ends = [0] * len(names)
     present = [state for state in COLOURS if any(each.get(state) for each in counts)]
@@ -162,12 +165,12 @@ def _stacked(
         lengths = [each.get(state, 0) for each in counts]
         ax.barh(places, lengths, height, left=ends, color=COLOURS[state], label=state)
         ends = [end + length for end, length in zip(ends, lengths, strict=True)]
-    if with_totals:
-        for place, end in zip(places, ends, strict=True):
-            ax.annotate(f"{end:,}", (end, place), xytext=(4, 0), textcoords="offset points", va="center")
+    for place, label in enumerate(labels):
+        ax.annotate(label, (ends[place], place), xytext=(4, 0), textcoords="offset points", va="center")
     ax.set_yticks(list(places), list(names), parse_math=False, usetex=False)  # a group id is no formula
     ax.invert_yaxis()
-    ax.set_xlim(0, max([*ends, 1]) * (1.1 if with_totals else 1.02))
+    room_for_labels = 0.025 * max(map(len, labels), default=0)
+    ax.set_xlim(0, max([*ends, 1]) * (1.02 + room_for_labels))
     ax.xaxis.set_major_locator(MaxNLocator(6, steps=[1, 2, 5, 10], integer=True))
     ax.xaxis.set_major_formatter(lambda value, _: f"{value:,.0f}")
     ax.spines[["top", "right", "left"]].set_visible(False)
