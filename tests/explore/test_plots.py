@@ -18,6 +18,7 @@ from matplotlib.container import BarContainer
 
 from qstore import Event, LocalQueueRepository, QstoreError, TransportRepository, View, open_view
 from qstore.explore.charts.plots import COLOURS
+from qstore.explore.rows.limits import CAP
 
 pytestmark = pytest.mark.slow
 
@@ -109,10 +110,25 @@ def test_the_label_of_a_long_bar_stays_clear_of_the_legend(tmp_path: Path) -> No
         transport.publish_many([("a customer with a long name", Event(kind="k"))] * 1_000)
         transport.claim("w", 60)
         ax = view.plot_groups()
-    ax.figure.draw_without_rendering()
+    plt.gcf().draw_without_rendering()
     [label] = ax.texts
     assert label.get_text() == "1,000 (in flight)"
     assert label.get_window_extent().x1 < ax.get_window_extent().x1
+
+
+def test_plot_backlog_says_that_it_counts_waiting_messages(view: View) -> None:
+    ready, waiting = 2, 4
+    ax = view.plot_backlog(queue="transport")
+    assert f"transport: {ready + waiting} now" in labels(ax)[0]
+    assert ax.get_ylabel() == "ready and waiting messages"
+
+
+def test_plot_backlog_counts_beyond_the_limit_of_the_quick_counts(tmp_path: Path) -> None:
+    backlog = CAP + 50
+    with TransportRepository.open(tmp_path) as transport, open_view(tmp_path) as view:
+        transport.publish_many([(f"g{number % 3}", Event(kind="k")) for number in range(backlog + 1)])
+        transport.claim("w", 60)
+        assert f"transport: {backlog:,} now" in labels(view.plot_backlog())[0]
 
 
 def test_a_plot_of_empty_stores_says_so(tmp_path: Path) -> None:
