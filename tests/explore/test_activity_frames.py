@@ -237,6 +237,21 @@ def test_similar_errors_are_one_series_and_rare_ones_share_a_colour(tmp_path: Pa
     assert [first, sixth, rest] == ["no order … (2)", "e (1)", "other errors (3)"]
 
 
+def test_the_failures_of_more_queues_than_colours_look_different(tmp_path: Path) -> None:
+    queues = [f"queue{number}" for number in range(8)]
+    metadata = MetaData()
+    mount(metadata, queues=queues)
+    engine = create_engine(f"sqlite:///{tmp_path}/app.sqlite")
+    metadata.create_all(engine)
+    with engine.begin() as connection:
+        connection.execute(insert(metadata.tables["qstore_activity_attempts"]), [attempt(name, 0) for name in queues])
+    engine.dispose()
+    with open_view(tmp_path / "app.sqlite") as view:
+        ax = chart(view, "plot_failures", by="queue")
+    looks = {(bars[0].get_facecolor(), bars[0].get_hatch()) for bars in ax.containers}
+    assert len(looks) == len(queues)
+
+
 def test_empty_charts_say_why(night: View) -> None:
     for name in CHARTS:
         assert "--store activity" in chart(night, name, queue="localqueue").texts[0].get_text()
