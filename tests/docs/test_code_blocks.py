@@ -13,6 +13,7 @@ import logging
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -86,7 +87,7 @@ LIBRARIES = {
     "file-formats": ["turso"],
     "keys": ["dogpile.cache", "flask_caching", "flask_limiter"],
     "monitoring": ["prometheus_client", "opentelemetry.trace", "sentry_sdk"],
-    "notebooks": ["pandas", "matplotlib"],
+    "notebooks": ["pandas", "matplotlib", "altair", "duckdb", "xlsxwriter"],
     "topics": ["socketio"],
 }
 """What the code of a page needs besides the extra `test`."""
@@ -121,6 +122,8 @@ def test_code_blocks_run_in_the_order_of_their_page(
 ) -> None:
     for library in LIBRARIES.get(page.stem, ()):
         pytest.importorskip(library, reason="the extra test-all contains it")
+    if page.stem == "notebooks" and shutil.which("sqlite3") is None:
+        pytest.skip("the program sqlite3 is not on PATH")
     if page.stem in PREPARATIONS:
         PREPARATIONS[page.stem]()
     output, previous = "", ""

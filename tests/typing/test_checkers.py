@@ -30,6 +30,8 @@ UNRELATED = {
     "ty": [
         # If an overloaded function is passed with its arguments, ty unites the results of all its overloads.
         ("docs_workflows", "found `list[Sent] | Coroutine[Any, Any, list[Sent]]`"),
+        # ty does not follow the decorator of Altair's `mark_` methods.
+        ("docs_notebooks", "Object of type `R@__call__` has no attribute `encode`"),
     ],
     "pyrefly": [
         # SQLAlchemy's type for the keys of a row is wider than `str`.
