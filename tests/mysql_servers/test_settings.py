@@ -4,12 +4,15 @@ from contextlib import ExitStack
 
 import pymysql
 import pytest
-from sqlalchemy import MetaData, NullPool, create_engine
+from sqlalchemy import MetaData, NullPool, create_engine, event
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 import qstore
 from qstore import Event, StaleReceipt, StoreBusy, migrate
+from qstore.backends.mysql.settings import own_settings, release_after_commit
 from tests.support import mysql
+from tests.support.conditions import wait_until
 from tests.support.situations import disposed
 
 pytestmark = pytest.mark.mysql
@@ -89,3 +92,23 @@ def test_an_accounts_limit_of_connections_raises_store_busy(url):
         for bind in (engine, Session(engine)):
             with pytest.raises(StoreBusy, match="error 1226"):
                 stores.localkv(bind).get("key")
+
+
+@pytest.mark.slow
+def test_a_session_that_cannot_release_a_named_lock_is_closed(url):
+    def cancel_release(_connection, _cursor, statement, parameters, *_):
+        if "release_lock" in statement:
+            return "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1317", ()
+        return statement, parameters
+
+    def write_with_lock(connection):
+        with own_settings(connection, is_prepared=False):
+            connection.exec_driver_sql("DO get_lock('abc123', 0)")
+            release_after_commit(connection, "abc123")
+
+    engine = create_engine(url)
+    event.listen(engine, "before_cursor_execute", cancel_release, retval=True)
+    with engine.connect() as connection, pytest.raises(DBAPIError):
+        write_with_lock(connection)
+    wait_until(lambda: mysql.rows(url, "SELECT is_free_lock('abc123')") == [(1,)])
+    engine.dispose()

@@ -70,7 +70,12 @@ def own_settings(connection: Connection, *, is_prepared: bool) -> Iterator[None]
         yield
     finally:
         names = () if connection.invalidated else connection.info.pop(_NAMED_LOCKS, ())
-        _set(connection, restore + [f"@qstore_released = release_lock('{name}')" for name in names])
+        releases = [f"@qstore_released = release_lock('{name}')" for name in names]
+        try:
+            _set(connection, restore + releases)
+        except BaseException:  # in the pool, the session would keep its locks, and so stop all calls of a limit
+            connection.invalidate()
+            raise
 
 
 def release_after_commit(connection: Connection, name: str) -> None:
