@@ -16,13 +16,14 @@ from qstore.cli import (
     schedules,
     signals,
     transfer,
+    views,
     web,
     work,
     workers,
 )
 from qstore.cli.group import create_app
 
-_READING = (inspect, calls, check, history, workers, web)
+_READING = (inspect, calls, check, history, workers, web, views)
 _CHANGING = (messages, call_actions, signals, dead_letters, pauses, operators, keys)
 
 app = create_app(*_READING, *_CHANGING, work, schedules, transfer, migrate, demo)

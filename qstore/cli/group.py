@@ -13,7 +13,7 @@ from qstore import __version__
 from qstore.common.passwords import hide_passwords
 
 SECTIONS = {
-    "Inspect": ("stats", "watch", "peek", "explain", "doctor", "web"),
+    "Inspect": ("stats", "watch", "peek", "explain", "doctor", "web", "views"),
     "Tasks and workers": ("work", "check", "calls", "cancel", "retry", "signal", "schedules", "history", "workers"),
     "Queues": ("send", "publish", "receive", "ack", "release", "delete", "purge", "dead-letters", "pause", "resume"),
     "Keys": ("kv",),

@@ -1,0 +1,119 @@
+"""Scripts that store the SQL views in a database for other clients, and the check for views that have lost a table.
+
+qstore itself never reads a stored view. Each script is plain SQL, which the database's own client can run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from sqlalchemy import Connection, inspect, text
+from sqlalchemy.exc import DBAPIError
+
+from qstore.backends.database.errors import BUSY_TIMEOUT, is_missing_table, mysql_code
+from qstore.explore.sql_views import NAMES
+from qstore.formats.naming import MYSQL
+
+_HEADER = """\
+-- The SQL views of qstore. Before you remove a queue or downgrade a store, run the script of `qstore views --drop`.
+-- After you have added a queue or upgraded a store, print this script again, and run it."""
+
+_HEADER_OF_DROP = "-- Removes the SQL views of qstore. The stores stay as they are."
+
+_STORED_COLUMNS = text("""
+    SELECT attname, CASE WHEN attcollation <> 0 THEN CAST(CAST(attcollation AS regcollation) AS text) END
+    FROM pg_attribute WHERE attrelid = to_regclass(:view) ORDER BY attnum
+""")
+
+_MYSQL_INVALID_VIEW = 1356
+
+_AS_WRITTEN = {"no_parameters": True}
+"""The execution options with which a driver leaves the percent signs of a statement alone."""
+
+
+def create_script(connection: Connection, definitions: Mapping[str, str], schema: str | None) -> str:
+    """Return a script that stores these views, and removes qstore's other views, whose stores are gone."""
+    statements = [_drop(connection, name, schema) for name in NAMES if name not in definitions]
+    for name, query in definitions.items():
+        view = _qualified(connection, name, schema)
+        if connection.dialect.name == "sqlite":  # it cannot replace a view, but has no grants, and keeps dependents
+            statements += [_drop(connection, name, schema), f"CREATE VIEW {view} AS {query}"]
+        elif connection.dialect.name in MYSQL:
+            statements.append(f"CREATE OR REPLACE VIEW {view} AS {query}")
+        else:
+            statements += _replace_on_postgresql(connection, view, query)
+    return _script(connection, _HEADER, statements)
+
+
+def drop_script(connection: Connection, schema: str | None) -> str:
+    """Return a script that removes all views of qstore."""
+    return _script(connection, _HEADER_OF_DROP, [_drop(connection, name, schema) for name in NAMES])
+
+
+def broken_views(connection: Connection, schema: str | None) -> Iterator[str]:
+    """Yield the names of the stored views that need a table which is gone. PostgreSQL cannot have such views."""
+    if connection.dialect.name == "postgresql":
+        return
+    stored = inspect(connection).get_view_names(schema)
+    # The schema keeps a temporary view or a WITH clause from hiding the stored view.
+    schema = schema or connection.dialect.default_schema_name
+    for name in NAMES:
+        if name in stored and _lacks_table(connection, _qualified(connection, name, schema)):
+            yield name
+
+
+def _lacks_table(connection: Connection, view: str) -> bool:
+    try:
+        connection.exec_driver_sql(f"SELECT 1 FROM {view} LIMIT 0").all()
+    except DBAPIError as error:
+        if is_missing_table(error) or mysql_code(error) == _MYSQL_INVALID_VIEW:
+            return True
+        raise
+    return False
+
+
+def _replace_on_postgresql(connection: Connection, view: str, query: str) -> list[str]:
+    """Return the statements that store a view, and keep its grants and the views that depend on it.
+
+    PostgreSQL replaces a view only if its columns keep their positions and collations. But the first named queue adds
+    the column `queue` in front, and the first ordered queue changes the collation of `group`. So the query is adapted
+    to the columns of the stored view.
+    """
+    stored = {name: collation for name, collation in connection.execute(_STORED_COLUMNS, {"view": view})}  # noqa: C416  mypy refuses rows in `dict`
+    if not stored:
+        return [f"CREATE OR REPLACE VIEW {view} AS {query}"]
+    no_rows = connection.exec_driver_sql(f"SELECT * FROM ({query}) AS v LIMIT 0", execution_options=_AS_WRITTEN)
+    wanted = list(no_rows.keys())
+    no_rows.close()
+    if not stored.keys() <= set(wanted):  # only a new view can lack a column
+        return [f"DROP VIEW IF EXISTS {view}", f"CREATE VIEW {view} AS {query}"]
+    kept = [_with_collation(name, collation) for name, collation in stored.items()]
+    added = [f'"{name}"' for name in wanted if name not in stored]
+    return [f"CREATE OR REPLACE VIEW {view} AS SELECT {', '.join(kept + added)} FROM ({query}) AS v"]
+
+
+def _with_collation(column: str, collation: str | None) -> str:
+    return f'"{column}"' if collation is None else f'"{column}" COLLATE {collation} AS "{column}"'
+
+
+def _drop(connection: Connection, name: str, schema: str | None) -> str:
+    return f"DROP VIEW IF EXISTS {_qualified(connection, name, schema)}"
+
+
+def _qualified(connection: Connection, name: str, schema: str | None) -> str:
+    if schema is None:
+        return name
+    return f"{connection.dialect.identifier_preparer.quote_identifier(schema)}.{name}"
+
+
+def _script(connection: Connection, header: str, statements: Sequence[str]) -> str:
+    """Join statements to a script. Where the database allows it, the script changes all views or none."""
+    if connection.dialect.name == "sqlite":
+        wait_for_lock = f"PRAGMA busy_timeout = {BUSY_TIMEOUT * 1000:.0f}"
+        statements = [wait_for_lock, "BEGIN IMMEDIATE", *statements, "COMMIT"]
+    elif connection.dialect.name in MYSQL:
+        statements = ["SET NAMES utf8mb4", *statements]
+    else:
+        without_notices = "SET LOCAL client_min_messages = warning"  # about each view that does not exist
+        statements = ["BEGIN", without_notices, *statements, "COMMIT"]
+    return "\n".join([header, *(f"{statement};" for statement in statements)])
