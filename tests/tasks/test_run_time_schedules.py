@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import threading
 from contextlib import contextmanager
 from dataclasses import asdict
 from typing import Any
@@ -43,6 +44,33 @@ def test_a_worker_sends_the_tick_of_a_new_schedule_and_no_drain_does(app):
         set_clock(app, "08:01")
         wait_until(lambda: app.calls == [None, 2])
     assert app.tasks.status(app.engine, record.get_schedule("a").last_call).state == "succeeded"
+
+
+@pytest.mark.parametrize("each_app", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("other_queue", ["reports", "default"])
+def test_a_part_of_a_worker_sends_ticks_after_another_part_has_stopped(app, other_queue):
+    record = app.recorder()
+    worker = app.tasks.worker(app.sessions)
+    staying = worker.only(["default"])
+    leaving = worker.only([other_queue])
+    staying_thread = threading.Thread(target=staying.run)
+    leaving_thread = threading.Thread(target=leaving.run)
+    staying_thread.start()
+    try:
+        wait_until(lambda: staying.is_healthy)
+        leaving_thread.start()
+        wait_until(lambda: leaving.is_healthy)
+        leaving.stop()
+        leaving_thread.join()
+
+        record.schedule(app.engine, "a", every=60, arguments={"value": "tick"})
+        set_clock(app, "00:01:30")
+
+        wait_until(lambda: app.calls == ["tick"])
+    finally:
+        leaving.stop()
+        staying.stop()
+        staying_thread.join()
 
 
 def test_a_schedule_commits_with_the_callers_transaction_and_its_key_belongs_to_its_task(app):

@@ -77,10 +77,7 @@ class TaskHandler(Handler):
     @override
     def begin_run(self, claims: Claims) -> list[str]:
         """At the worker's start, let the waker reach the claims of this queue. Returns warnings about the tasks."""
-        self.waker.on_woken[self.queue] = claims.end_wait
-        self.waker.takes_next_call[self.queue] = claims.takes_next_message
-        self.waker.is_stopped = lambda: claims.is_stopped
-        self.waker.early.has_backlog[self.queue] = claims.has_backlog
+        self.waker.add_queue(self.queue, claims)
         return [f"a task cannot be sent: {problem}" for problem in self.tasks.problems()]
 
     @override

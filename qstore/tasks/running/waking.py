@@ -35,6 +35,7 @@ from qstore.tasks.running.scans import LONGEST_PAUSE, Scan
 from qstore.tasks.running.sweeping import delete_orphans, repair
 from qstore.tasks.schedules.at_run_time import DueTicks
 from qstore.tasks.schedules.in_code import forget_removed
+from qstore.worker.handler import Claims
 
 PAUSE = 0.6
 """Seconds between two polls while the tables of parked calls, steps and limits have rows."""
@@ -58,8 +59,7 @@ FORGET_INTERVAL = 3600.0
 class Waker:
     """A periodic function that polls for parked calls and due ticks, with a constant number of statements.
 
-    All queues of a worker share one `Waker`. When the worker starts, the handler of each queue registers its functions
-    in `on_woken` and `takes_next_call`.
+    All queues of a worker share one `Waker`. When the worker starts, the handler of each queue calls `add_queue`.
     """
 
     def __init__(self, tasks: Catalog) -> None:
@@ -70,8 +70,8 @@ class Waker:
         """For each queue, a function that ends the wait of its claim, so that a woken call starts at once."""
         self.takes_next_call: dict[str, Callable[[], bool]] = {}
         """For each queue, a function that tells whether a free thread of this worker is waiting for a call."""
-        self.is_stopped: Callable[[], bool] = lambda: False
-        """Tells whether the worker is stopping. It then wakes calls for the other workers, but sends no ticks."""
+        self._claims: set[Claims] = set()
+        """The claims of each queue that runs. The parts of `Worker.only` share the `Waker`, but stop separately."""
         self.limits = LimitWaker(tasks, self.hand_over)
         self._candidates = CandidateLog()
         self._dependent_scan = Scan()
@@ -99,6 +99,21 @@ class Waker:
         """Whether the due ticks of a task cannot be sent. The worker's health check reads this."""
         return bool(self._ticks.failing)
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether all queues are stopping. The worker then wakes calls for the other workers, but sends no ticks."""
+        all_claims = self._claims.copy()  # another thread can add a queue
+        return bool(all_claims) and all(claims.is_stopped for claims in all_claims)
+
+    def add_queue(self, queue: str, claims: Claims) -> None:
+        """Serve a queue whose run begins, and forget the claims of earlier runs."""
+        self.on_woken[queue] = claims.end_wait
+        self.takes_next_call[queue] = claims.takes_next_message
+        self.early.has_backlog[queue] = claims.has_backlog
+        stopped = {earlier for earlier in self._claims.copy() if earlier.is_stopped}
+        self._claims.add(claims)
+        self._claims -= stopped
+
     def __call__(self, engine: Engine) -> float:
         """Poll or run the timers of rate limits, and send a batch of ticks. Returns the seconds until the next call."""
         next_poll_at = min(self._next_poll_at, self.early.due_at())
@@ -109,7 +124,7 @@ class Waker:
                     self.notify(self.limits.run_timers(self._stores_on(engine)))
                 else:
                     self.poll(engine)
-            next_batch_at = math.inf if self.is_stopped() else self._serve_schedules(engine)
+            next_batch_at = math.inf if self.is_stopped else self._serve_schedules(engine)
         except StoreBusy:
             return PAUSE
         return min(self._next_poll_at, self.limits.next_timer, next_batch_at) - time.monotonic()
