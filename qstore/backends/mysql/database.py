@@ -35,6 +35,7 @@ class PollingWatcher(EngineWatcher):
 
     slow_poll = 0.05
     linger = 1.0
+    has_cooldowns = True
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 from uuid import uuid4
 
+from qstore.backends.database.cooldown import note_send
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available
 from qstore.backends.mysql.sql import MOST_KEYS, in_parts, listed
@@ -36,11 +37,13 @@ class _Locked(NamedTuple):
 
 def send(tx: Transaction, payload_type: str, payload_data: str, delay: int) -> int:
     """Add a message that can be received after a delay. Returns its id."""
+    note_send(tx.context.names)
     return tx.insert(statements.SEND, payload_type=payload_type, payload_data=payload_data, delay=delay)
 
 
 def send_many(tx: Transaction, payloads: Sequence[tuple[str, str]], delay: int) -> list[int]:
     """Add messages in order, all with the same time. Returns their ids."""
+    note_send(tx.context.names)
     [(now, id_step)] = tx.rows(statements.NOW_AND_ID_STEP)
     rows = [(payload_type, data, now, now + delay, not delay) for payload_type, data in payloads]
     return on_mysql(tx).insert_many(statements.SEND_MANY, rows, id_step)

@@ -14,6 +14,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
+from qstore.backends.database.cooldown import note_send
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available, FirstDue
 from qstore.backends.mysql.sql import in_parts, listed
@@ -41,6 +42,7 @@ FIRST_DUE = FirstDue(statements.FIRST_DUE, is_relative=True)
 
 def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:
     """Add a message, and create its group if necessary. Returns the seq."""
+    note_send(tx.context.names)
     group = group_id.encode()
     new_groups = groups.lock_for_publishing(tx, [(group, priority)])
     seq = tx.insert(statements.PUBLISH, group_id=group, event=event)
@@ -50,6 +52,7 @@ def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:
 
 def publish_many(tx: Transaction, messages: Sequence[tuple[str, str, int]]) -> list[int]:
     """Add messages (group id, event, priority) in order. Returns their seqs."""
+    note_send(tx.context.names)
     rows = [(group_id.encode(), event) for group_id, event, _ in messages]
     new_groups = groups.lock_for_publishing(tx, [(group_id.encode(), priority) for group_id, _, priority in messages])
     seqs = on_mysql(tx).insert_many(statements.PUBLISH_MANY, rows)
