@@ -2,7 +2,7 @@
 
 A *waiter* is such a call, and a *key* stands for one limit and one value of its parameter. The *scan* reads all
 waiters. While it pauses, the worker reads only the keys that it *watches*: those that the last scan has found, and
-those under which a call was parked since.
+those under which a call was parked since. A key under a rate limit also has a timer: see `rate_races.py`.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from qstore.calls.stored import CallId
 from qstore.calls.stores import CallStores
 from qstore.queues.internals import internals
 from qstore.tasks.defining.task import Catalog, Task
+from qstore.tasks.running.rate_races import RateRaces
 from qstore.tasks.running.scans import LONGEST_PAUSE, Scan
 
 HORIZON = LONGEST_PAUSE + 10
@@ -31,7 +32,7 @@ HORIZON = LONGEST_PAUSE + 10
 SHORTEST_TIMER = 0.01
 
 MOST_KEYS = 256
-"""If a poll would have to read more watched keys, it scans."""
+"""If a poll would have to read more watched keys, it scans. Keys that are left to other workers do not count."""
 
 
 class _Watch(NamedTuple):
@@ -54,6 +55,7 @@ class LimitWaker:
         self._tasks = tasks
         self._hand_over = hand_over
         self.scan = Scan()
+        self.races = RateRaces()
         self._watches: dict[str, _Watch] = {}
         self._parked_under: dict[str, Rule] = {}
         """The keys under which calls were parked since the last poll."""
@@ -61,7 +63,7 @@ class LimitWaker:
     @property
     def next_timer(self) -> float:
         """The monotonic time at which the next timer is due, or infinity."""
-        return min((watch.timer for watch in self._watches.values()), default=math.inf)
+        return min(self._timers().values(), default=math.inf)
 
     def note_parked(self, limit_queues: Iterable[LimitQueue]) -> None:
         """Watch the keys of a call whose parking has committed."""
@@ -80,22 +82,29 @@ class LimitWaker:
     def forget(self) -> None:
         """Stop watching, because a poll has found no waiter. A key that was noted during that poll stays."""
         self._watches = {}
+        self.races.keep_only(())
 
     def poll(self, stores: CallStores) -> set[str]:
         """Wake the waiters whose limits allow another start, or no longer exist. Returns their queues."""
+        self.races.keep_only(self._watches)
         while self._parked_under:
             key, rule = self._parked_under.popitem()
             self._watches[key] = self._watches.get(key, _Watch(rule))._replace(is_polled=True)
         now = time.monotonic()
         keys = [key for key, watch in self._watches.items() if watch.is_polled or watch.timer <= now]
-        if self.scan.is_due or len(keys) > MOST_KEYS:
+        kept_keys = [key for key in keys if not self.races.is_left(key)]
+        if self.scan.is_due or len(kept_keys) > MOST_KEYS:
             return self._scan_and_wake(stores)
         return self._read_and_wake(stores, keys)
 
     def run_timers(self, stores: CallStores) -> set[str]:
         """Wake the waiters of the keys whose timers are due. Returns their queues."""
         now = time.monotonic()
-        return self._read_and_wake(stores, [key for key, watch in self._watches.items() if watch.timer <= now])
+        return self._read_and_wake(stores, [key for key, timer in self._timers().items() if timer <= now])
+
+    def _timers(self) -> dict[str, float]:
+        """Return the timers by key, except for the keys that are left to other workers. A poll reads these when due."""
+        return {key: watch.timer for key, watch in self._watches.items() if not self.races.is_left(key)}
 
     def _scan_and_wake(self, stores: CallStores) -> set[str]:
         """Read all waiters, replace the watches, and wake the waiters that can run. Returns their queues."""
@@ -107,6 +116,7 @@ class LimitWaker:
         }
         due = dict[str, Rule]()
         outdated = set[str]()
+        began = time.monotonic()
         with self.scan.timed():
             backlogs = Backlogs(stores).scan(rules, HORIZON)
             self._watches = {}
@@ -121,6 +131,7 @@ class LimitWaker:
                 self._watch(backlog, rule)
                 if backlog.can_wake(rule):
                     due[backlog.key] = rule
+        self._note_races([backlog for _, backlog in backlogs], began)
         woken = self._wake_keys(stores, due)
         without_limit = [call for key in outdated for call in Parked(stores).asleep("limit", key)]
         return woken | wake_in_batches(stores, without_limit)
@@ -142,7 +153,18 @@ class LimitWaker:
             may_need_wake_up = not backlog.woken or watch.timer <= now
             if may_need_wake_up and backlog.can_wake(watch.rule):
                 due[backlog.key] = watch.rule
+        self._note_races(backlogs, now)
         return self._wake_keys(stores, due)
+
+    def _note_races(self, backlogs: Sequence[Backlog], began: float) -> None:
+        """Count the lost races that a read shows, after it has renewed the watches. `began`: when that read began."""
+        by_key: dict[str, list[Backlog]] = {}
+        for backlog in backlogs:
+            by_key.setdefault(backlog.key, []).append(backlog)
+        for key, of_key in by_key.items():
+            watch = self._watches.get(key)
+            if watch is not None:
+                self.races.note_read(key, watch.rule, of_key, began)
 
     def _watch(self, backlog: Backlog, rule: Rule) -> None:
         """Watch the key of some waiters. A key can have several backlogs, of which the most urgent one counts."""
@@ -158,6 +180,8 @@ class LimitWaker:
         woken = set[str]()
         for key in sorted(rules, key=lock_order):
             calls = self._wake_key(stores, LimitQueue(key, rules[key]))
+            if calls:
+                self.races.note_won(key)
             woken |= {call.queue for call in calls}
         return woken
 

@@ -185,6 +185,16 @@ class Waker:
         """Check a call that was parked for a signal, because the sender of that signal may not have seen the call."""
         self._candidates.note_signal_wait(call)
 
+    def note_woken(self, key: str) -> None:
+        """Note that the parking or the end of a call has woken a waiter of a limit. Any thread can call this.
+
+        Other workers have then lost a race. If this worker had left the key to them, a poll resumes its timer.
+        """
+        was_left = self.limits.races.is_left(key)
+        self.limits.races.note_won(key)
+        if was_left:
+            self.early.request_at_once()
+
     def notify(self, queues: set[str]) -> None:
         """Let this worker claim the calls that were woken. Other workers notice them a little later."""
         for queue in queues & self.on_woken.keys():
