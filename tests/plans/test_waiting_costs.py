@@ -8,6 +8,8 @@ from sqlalchemy import MetaData, String, cast, event
 
 import qstore
 from qstore.calls.ending import end_calls
+from qstore.calls.limits.admission import LimitQueue
+from qstore.calls.limits.backlogs import Backlogs
 from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.polling import Candidates, IdRange, Polls
 from qstore.calls.steps import Checkpoint, Steps
@@ -26,6 +28,8 @@ pytestmark = pytest.mark.slow
 DAY = 86400
 FEW = 100
 MANY = 10_000
+BURST = 3000
+"""With this many rows and no statistics, PostgreSQL expects so few of each reason that it could sort them."""
 REPEATS = 12
 """psycopg prepares a statement at its fifth run, and PostgreSQL can choose a generic plan after five more."""
 
@@ -37,13 +41,17 @@ COPY_STEPS = """
 class Application:
     """Has calls that wait in each way. Its worker's parts run on one connection, whose reads can be counted."""
 
-    def __init__(self, engine):
+    def __init__(self, engine, *, analyzes_empty_tables=False):
         self.engine = engine
         self.metadata = MetaData()
         self.tasks = qstore.Tasks(self.metadata)
         self.waiting = self.tasks.task(name="waiting", limit=qstore.Limit(rate=1, period=DAY, at_once=1))(nothing)
         self.other = self.tasks.task(name="other", limit=qstore.Limit(rate=1000, period=DAY, at_once=1))(nothing)
         self.metadata.create_all(engine)
+        if engine.name == "postgresql":
+            self.for_each_table("ALTER TABLE {} SET (autovacuum_enabled = off)")
+        if analyzes_empty_tables:
+            self.analyze()
         self.dependency = self.other.options(delay=DAY).send(engine)
         self.waiting.send_many(engine, [{}, {}])
         with engine.begin() as connection:
@@ -69,10 +77,12 @@ class Application:
             connection.execute(parked.update().where(parked.c.key == "paid").values(key=own_signal))
 
     def analyze(self):
-        command = "ANALYZE TABLE" if self.engine.name == "mysql" else "ANALYZE"
+        self.for_each_table("ANALYZE TABLE {}" if self.engine.name == "mysql" else "ANALYZE {}")
+
+    def for_each_table(self, statement):
         with self.engine.begin() as connection:
             for table in self.metadata.tables:
-                connection.exec_driver_sql(f"{command} {table}")
+                connection.exec_driver_sql(statement.format(table))
 
     def keep_statistics(self):
         """On MySQL, keep the statistics of the empty tables, as they are for a while after a backlog has arrived."""
@@ -95,6 +105,13 @@ class Application:
             self.start(connection, task)
         self.tasks.repository(connection, "default").give_back(self.claimed, parking.value.delay)
         parking.value.write(awaiting)
+
+    def run_one_call(self, connection):
+        """Under another limit, let a call start at once."""
+        self.other.send(connection)
+        message, free_slot = self.start(connection, self.other)
+        self.tasks.repository(connection, "default").ack(message)
+        free_slot()
 
     def run_two_calls(self, connection):
         """Under another limit, let one call start at once, and one after it was parked and woken."""
@@ -121,6 +138,9 @@ class Application:
         stores.queue("default").ack(message)
         free_slot()
 
+    def work_of_one_call(self):
+        return self._last_of_repeats(self.run_one_call)
+
     def work_of_calls(self):
         return self._last_of_repeats(self.run_two_calls) + self._last_of_repeats(self.run_workflow)
 
@@ -135,10 +155,23 @@ class Application:
             waker.limits.note_parked(limits)
             waker.poll(connection)
             newest = IdRange(self.dependency.id, self.dependency.id + 10)
+            Polls(self.tasks.call_stores(connection)).poll(among=Candidates(new={"default": newest}, ended={}))
             Polls(self.tasks.call_stores(connection)).limit_keys("default", newest)
             Polls(self.tasks.call_stores(connection)).missed_signals_of([CallId("default", newest.last)])
 
         return self._last_of_repeats(poll)
+
+    def look_for_waiters(self, connection):
+        """Read the backlog of the waiting calls, and wake two of them, as if their limit had been raised."""
+        stores = self.tasks.call_stores(connection)
+        [call] = stores.calls("default", [self.dependency.id + 1])
+        [limit] = self.tasks.limit_queues_of(call)
+        raised = LimitQueue(limit.key, limit.rule._replace(rate=3, at_once=3))
+        assert Backlogs(stores).of_keys({raised.key: raised.rule})
+        raised.wake(stores)
+
+    def work_of_looking_for_waiters(self):
+        return self._last_of_repeats(self.look_for_waiters)
 
     def _last_of_repeats(self, action):
         with self.engine.connect() as connection:  # its rollback leaves the tables as they were
@@ -167,6 +200,51 @@ def test_a_poll_and_a_call_read_no_more_beside_many_waiting_calls(tmp_path, monk
 
         assert 0 < app.work_of_poll() <= 1.2 * poll_beside_few
         assert 0 < app.work_of_calls() <= 1.2 * calls_beside_few
+
+
+def choose_plans(engine, mode):
+    """Set PostgreSQL's `plan_cache_mode` for the connections of an engine that has not connected yet."""
+
+    @event.listens_for(engine, "do_connect")
+    def add_option(_dialect, _record, _arguments, parameters):
+        parameters["options"] = f"-c plan_cache_mode={mode}"
+
+
+@pytest.mark.postgresql
+@pytest.mark.parametrize("plans", ["force_custom_plan", "force_generic_plan"])
+@pytest.mark.parametrize("statistics", ["none", "of empty tables", "of one waiter", "of all waiters"])
+def test_postgresql_reads_few_waiters_of_a_limit_whatever_its_statistics_say(tmp_path, monkeypatch, statistics, plans):
+    monkeypatch.setattr(scans, "QUICK", -math.inf)
+    monkeypatch.setattr(candidates, "RECENT", 0)
+    with empty_database("postgresql", tmp_path) as engine:
+        choose_plans(engine, plans)
+        app = Application(engine, analyzes_empty_tables=statistics == "of empty tables")
+        if statistics == "of one waiter":
+            app.analyze()
+        app.add_waiting_calls("limit", BURST)
+        if statistics == "of all waiters":
+            app.analyze()
+
+        assert 0 < app.work_of_looking_for_waiters() < BURST / 2
+        assert 0 < app.work_of_one_call() < BURST / 2
+        if statistics != "of one waiter":  # PostgreSQL 14 then looks for a list of ids among all rows of their queue
+            assert 0 < app.work_of_poll() < BURST / 2
+
+
+@pytest.mark.postgresql
+def test_a_plan_that_postgresql_has_cached_for_tiny_tables_does_not_look_up_the_message_of_each_waiter(tmp_path):
+    """Until the next ANALYZE, such a plan reads a whole table for each lookup."""
+    with empty_database("postgresql", tmp_path) as engine:
+        choose_plans(engine, "force_generic_plan")
+        app = Application(engine)
+        app.analyze()
+        with engine.connect() as connection:
+            for _ in range(REPEATS):
+                app.look_for_waiters(connection)
+            connection.commit()  # after a rollback, psycopg would drop its prepared statements
+            app.add_waiting_calls("limit", BURST)
+
+            assert 0 < work_of(connection, partial(app.look_for_waiters, connection)) < 50 * BURST
 
 
 @pytest.mark.mysql

@@ -13,6 +13,7 @@ from qstore.calls.limits.rules import Backlog, Rule
 from qstore.calls.limits.shared import Starts
 from qstore.calls.parking import RESERVED_FOR, RESUMING, by_reason, is_asleep
 from qstore.calls.stores import in_batches
+from qstore.common.validation import HIGHEST_INTEGER
 
 BATCH_SIZES = (1, 4, 16, 64)
 """The numbers of keys for which `of_keys` has a statement. More texts would crowd the application's cache."""
@@ -90,11 +91,14 @@ class Backlogs(Starts):
                 f"(SELECT p.until FROM {by_reason(sql)} WHERE reason = 'limit' AND {is_of_key} AND {is_waiter} LIMIT 1)"
             )
         # With `=`, PostgreSQL could take the primary key for the order, and read the whole backlog of another key.
+        # With `reason = 'limit'` and no statistics, it would expect a few rows, and so read and sort all waiters.
+        # A plan that was cached for a tiny table still sorts. The inner LIMIT keeps it from looking up each message.
         return f"""(
-            SELECT CASE WHEN {is_of_key} THEN p.until END FROM {by_reason(sql)}
-             WHERE reason = 'limit' AND (p.key, p.queue) >= (k.line, k.queue)
-               AND CASE WHEN {is_of_key} THEN {is_waiter} ELSE 1 = 1 END
-             ORDER BY p.key, p.queue, p.message_id LIMIT 1)"""
+            SELECT CASE WHEN {is_of_key} THEN p.until END
+              FROM (SELECT p.key, p.queue, p.message_id, p.until FROM {by_reason(sql)}
+                     WHERE (reason, p.key, p.queue) >= ('limit', k.line, k.queue) AND reason <= 'limit'
+                     ORDER BY reason, p.key, p.queue, p.message_id LIMIT {HIGHEST_INTEGER}) AS p
+             WHERE CASE WHEN {is_of_key} THEN {is_waiter} ELSE 1 = 1 END LIMIT 1)"""
 
     def _usage_sql(self, period: str) -> str:
         """Return the columns `running`, `recent` and `rate_frees_in` of a `Backlog`."""

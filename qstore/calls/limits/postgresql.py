@@ -110,11 +110,15 @@ def _has_room(number: int, rule: Rule) -> str:
             (SELECT CAST(:rate{number} AS bigint) - count(*) FROM {{starts}}
               WHERE key = {key} AND started_at > {_NOW} - CAST(:period{number} AS double precision))""")
     # The order makes the planner read a few entries of the index, and not the whole backlog of another key.
+    # With `reason = 'limit'` and no statistics, it would expect a few rows, and so read and sort all waiters. It
+    # would do the same without the inner query, if it expected hardly more rows than the outer query takes.
     return f"""NOT {_any_waits(resuming_key)}
        AND (SELECT count(*) FROM (
-              SELECT key, queue, message_id FROM {{parked}}
-               WHERE reason = 'limit' AND (key, queue) >= ({key}, CAST(:queue AS text))
-               ORDER BY key, queue, message_id LIMIT {MOST_AHEAD}) AS p
+              SELECT * FROM (
+                SELECT reason, key, queue, message_id FROM {{parked}}
+                 WHERE (reason, key, queue) >= ('limit', {key}, CAST(:queue AS text)) AND reason <= 'limit'
+                 ORDER BY reason, key, queue, message_id {NO_LIMIT}) AS p
+               ORDER BY reason, key, queue, message_id LIMIT {MOST_AHEAD}) AS p
              WHERE key = {key} AND queue = CAST(:queue AS text) AND message_id < CAST(:id AS bigint))
            < least({", ".join(rooms)})"""
 
@@ -178,8 +182,8 @@ def _mark_woken(stores: CallStores) -> str:
 def _oldest_waiters_sql(stores: CallStores, queue: str, starting: str, resuming: str) -> str:
     """Return the query for the oldest waiters in a queue. `starting` and `resuming` are SQL for their numbers.
 
-    The inner query sorts the parked calls whose messages still exist. The outer query locks the message of each call
-    that was not woken yet, and skips the call if another transaction has that lock.
+    The inner query sorts the parked calls. The outer query skips a call whose message is gone. It locks the message of
+    each call that was not woken yet, and skips the call if another transaction has that lock.
     """
     id, [messages, groups] = stores.tables_of(queue, "messages", "groups")
     gets_lock = f"(SELECT 1 FROM {messages} AS k WHERE k.{id} = p.message_id FOR NO KEY UPDATE SKIP LOCKED) IS NOT NULL"
@@ -189,14 +193,17 @@ def _oldest_waiters_sql(stores: CallStores, queue: str, starting: str, resuming:
                         WHERE group_id = (SELECT group_id FROM {messages} AS k WHERE k.seq = p.message_id)
                           FOR NO KEY UPDATE SKIP LOCKED) IS NOT NULL
                  THEN {gets_lock} ELSE false END"""
+    # With `reason = 'limit'`, the primary key would have the order too, and a generic plan could read the whole backlog
+    # of another key.
     return " UNION ALL ".join(
-        f"""SELECT * FROM (SELECT * FROM (
-              SELECT ctid AS row_id, message_id, key, until > {_NOW} AS is_asleep FROM {{parked}} AS p
-               WHERE reason = 'limit' AND until > {_NOW} - {RESERVED_FOR} AND key = {key} AND queue = '{queue}'
-                 AND (SELECT 1 FROM {messages} AS m WHERE m.{id} = p.message_id) IS NOT NULL
-               ORDER BY message_id {NO_LIMIT}) AS p
-             WHERE CASE WHEN is_asleep THEN {gets_lock} ELSE 1 = 1 END
-             ORDER BY message_id LIMIT greatest(0, coalesce({count}, 0))) AS w"""
+        f"""SELECT * FROM (SELECT row_id, message_id, key, is_asleep FROM (
+              SELECT ctid AS row_id, reason, message_id, key, until > {_NOW} AS is_asleep FROM {{parked}} AS p
+               WHERE reason = ANY (ARRAY['limit']) AND key = {key} AND queue = '{queue}'
+                 AND until > {_NOW} - {RESERVED_FOR}
+               ORDER BY reason, message_id {NO_LIMIT}) AS p
+             WHERE CASE WHEN is_asleep THEN {gets_lock}
+                        ELSE (SELECT 1 FROM {messages} AS m WHERE m.{id} = p.message_id) IS NOT NULL END
+             ORDER BY reason, message_id LIMIT greatest(0, coalesce({count}, 0))) AS w"""
         for key, count in [(_KEY, starting), (_RESUMING_KEY, resuming)]
     )
 
