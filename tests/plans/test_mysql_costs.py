@@ -8,7 +8,7 @@ from qstore.calls.cancelling import cancel
 from qstore.calls.limits.admission import LimitQueue, admit_if_free
 from qstore.calls.limits.rules import Rule
 from qstore.calls.limits.shared import Starts
-from qstore.calls.parking import Parked
+from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.polling import Polls
 from qstore.calls.stored import CallId
 from tests.support import mysql
@@ -35,6 +35,13 @@ def reads_so_far(engine):
     with engine.connect() as connection:
         status = {row[0]: row[1] for row in connection.exec_driver_sql("SHOW SESSION STATUS")}
     return sum(int(status[f"Handler_read_{kind}"]) for kind in ("key", "next", "prev", "rnd_next"))
+
+
+def writes_so_far(engine):
+    """Count the rows written, also to temporary tables such as that of JSON_TABLE."""
+    counters = "SHOW SESSION STATUS WHERE variable_name IN ('Handler_write', 'Handler_tmp_write')"
+    with engine.connect() as connection:
+        return sum(int(value) for _, value in connection.exec_driver_sql(counters))
 
 
 def reads_of(engine, cycle):
@@ -120,3 +127,29 @@ def test_waiting_calls_do_not_slow_down_limits_steps_and_cancellations():
         mysql.rows(url, "ANALYZE TABLE qstore_activity_steps, qstore_activity_parked")
         assert reads_of(engine, lambda _: tasks.call_stores(engine).transaction(start_and_end)) < MOST_READS
         assert reads_of(engine, lambda _: Polls(tasks.call_stores(engine)).poll()) < MOST_READS
+
+
+@pytest.mark.parametrize("operation", ["signal", "cancel_all"])
+def test_a_change_of_many_calls_does_not_parse_all_ids_for_each_call(operation):
+    calls = 200
+    metadata = MetaData()
+    tasks = qstore.Tasks(metadata)
+
+    @tasks.task
+    def wait() -> None: ...
+
+    with mysql.temporary(mysql.empty_database()) as url, disposed(create_engine(url, pool_size=1)) as engine:
+        metadata.create_all(engine)
+        call_stores = tasks.call_stores(engine)
+        ids = [sent.id for sent in wait.options(delay=3600).send_many(engine, [{}] * calls)]
+        Parked(call_stores).park("default", ids, ParkedCall("wait", "signal", "sale", ""), 3600)
+        steps = "SELECT queue, message_id, 'start', 'waiting', NULL, 0, 0 FROM qstore_activity_parked"
+        mysql.rows(url, f"INSERT INTO qstore_activity_steps {steps}")
+        before = writes_so_far(engine)
+        if operation == "signal":
+            tasks.signal(engine, "sale")
+        else:
+            tasks.cancel_all(engine, task=wait)
+        writes = writes_so_far(engine) - before
+
+    assert 0 < writes / calls < calls / 2

@@ -23,7 +23,8 @@ class MySQLDialect(TimesAsParameters):
     clock_in_ms = MYSQL_MILLISECONDS
     start_of_query = MYSQL_NOW
     ids_table = "JSON_TABLE(:ids, '$[*]' COLUMNS (value BIGINT PATH '$')) AS ids"
-    in_ids = f"IN (SELECT value FROM {ids_table})"
+    # Without DISTINCT, MySQL parses all ids again for each row if the subquery stands inside CASE.
+    in_ids = f"IN (SELECT value FROM (SELECT DISTINCT value FROM {ids_table}) AS distinct_ids)"
     limit_lock_wait = "1 = 1"
     commit_without_sync = "1 = 1"
     no_rows = "FROM DUAL WHERE 1 = 0"
