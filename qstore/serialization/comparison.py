@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from typing_extensions import is_typeddict
 
 from qstore.serialization.losses import SECRETS, Loss
-from qstore.serialization.rows import converted_fields, is_table_model
+from qstore.serialization.rows import converted_fields, is_table_model, plain_fields
 
 _EXPECTED = "expected a value that arrives as it was sent, found"
 _CHANGED = Loss(
@@ -169,9 +169,17 @@ class Comparison:
 
 
 def _expected_values(row: BaseModel, arrived: BaseModel) -> dict[str, Any]:
-    """Return the values of a row. It validates nothing, so it can have text for a date, which may arrive as a date."""
+    """Return the values of a row. It validates nothing, so it can have text for a date, which may arrive as a date.
+
+    A field in a text or integer column may arrive as that text or integer, as it does from the database.
+    """
     converted = converted_fields(row)
-    return vars(row) | {name: value for name, value in converted.items() if equal(value, vars(arrived).get(name))}
+    expected = vars(row) | {name: value for name, value in converted.items() if equal(value, vars(arrived).get(name))}
+    plain = converted.keys() & plain_fields(type(row))
+    if plain:
+        as_declared = converted_fields(arrived)
+        expected |= {name: vars(arrived).get(name) for name in plain if equal(converted[name], as_declared.get(name))}
+    return expected
 
 
 def can_have_any(annotation: object) -> bool:

@@ -20,7 +20,7 @@ from typing import Any, get_args
 from uuid import UUID
 
 from pydantic import BaseModel, ConfigDict, PydanticUserError, TypeAdapter
-from sqlalchemy import JSON, TypeDecorator, inspect
+from sqlalchemy import JSON, Integer, String, TypeDecorator, inspect
 
 from qstore.errors import InvalidInput
 
@@ -69,9 +69,11 @@ def check_rows(field: str, value: Any) -> None:
 
 
 def convert_rows(value: Any) -> None:
-    """Give the fields of the rows in a decoded value their declared types."""
+    """Give the fields of the rows in a decoded value their declared types, if the database does so too."""
     for row in _rows_in(value):
-        converted = converted_fields(row)
+        kind: type = type(row)
+        plain = plain_fields(kind)
+        converted = {name: field for name, field in converted_fields(row).items() if name not in plain}
         if converted and inspect(row).transient:  # a validator can also return a row of the application's session
             vars(row).update(converted)
 
@@ -121,7 +123,7 @@ def _field_adapters(kind: type[BaseModel]) -> dict[str, TypeAdapter[Any]]:
     config = ConfigDict(use_enum_values=True) if kind.model_config.get("use_enum_values") else None
     adapters: dict[str, TypeAdapter[Any]] = {}
     for name, field in kind.model_fields.items():
-        has_json_column = name in columns and _returns_json(columns[name].type)
+        has_json_column = name in columns and isinstance(_returned_type(columns[name].type), JSON)
         has_json_types = all(_is_json_scalar(part) for part in get_args(field.annotation) or [field.annotation])
         if has_json_column or has_json_types:
             continue
@@ -130,13 +132,26 @@ def _field_adapters(kind: type[BaseModel]) -> dict[str, TypeAdapter[Any]]:
     return adapters
 
 
-def _returns_json(column_type: object) -> bool:
+@lru_cache(maxsize=1000)
+def plain_fields(kind: type[BaseModel]) -> frozenset[str]:
+    """Return the fields for which the database returns text or an integer, whatever type they declare."""
+    names = set[str]()
+    for name, column in inspect(kind, raiseerr=True).columns.items():
+        returned = _returned_type(column.type)
+        has_enum_class = getattr(returned, "enum_class", None) is not None  # SQLAlchemy's Enum is a String
+        if isinstance(returned, (String, Integer)) and not has_enum_class:
+            names.add(name)
+    return frozenset(names)
+
+
+def _returned_type(column_type: object) -> object:
+    """Return the type whose values a column returns: the decorated type, unless the decorator converts results."""
     while isinstance(column_type, TypeDecorator):
         converts_results = type(column_type).process_result_value is not TypeDecorator.process_result_value
         if converts_results:
-            return False
+            break
         column_type = column_type.impl_instance
-    return isinstance(column_type, JSON)
+    return column_type
 
 
 def _is_json_scalar(annotation: object) -> bool:

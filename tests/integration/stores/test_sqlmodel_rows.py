@@ -3,13 +3,13 @@
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum, StrEnum
+from enum import Enum, IntEnum, StrEnum
 from typing import Annotated, Any
 from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, PlainSerializer, PlainValidator, computed_field
-from sqlalchemy import JSON, MetaData, PickleType, TypeDecorator, create_engine, func
+from sqlalchemy import JSON, Integer, MetaData, PickleType, String, TypeDecorator, create_engine, func
 from sqlalchemy.orm import Session
 
 import qstore
@@ -371,6 +371,37 @@ def test_a_loaded_row_arrives_with_its_enum(session):
 def test_a_row_can_have_values_of_other_types_than_it_declares(session, name, sent, expected):
     arrived = through_key(session, Parcel(**{name: sent}))
     assert getattr(arrived, name) == expected
+
+
+class Priority(IntEnum):
+    HIGH = 1
+
+
+class Ticket(SQLModel, table=True):
+    id: int = Field(primary_key=True)
+    status: Status = Field(sa_type=String)
+    code: UUID = Field(sa_type=String)
+    priority: Priority = Field(sa_type=Integer)
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+def test_a_field_in_a_text_or_integer_column_arrives_as_it_does_from_the_database(session):
+    code: Any = str(UUID(int=7))
+    session.add(Ticket(id=1, status=Status.PAID, code=code, priority=Priority.HIGH))
+    session.commit()
+    tickets = stores.localkv(session).typed(Ticket)
+    tickets.put("1", session.get_one(Ticket, 1))
+    arrived = tickets.get("1")
+    assert arrived is not None
+    assert [type(value) for value in (arrived.status, arrived.code, arrived.priority)] == [str, str, int]
+
+
+def test_a_new_row_can_have_the_declared_types_in_such_columns(session):
+    tickets = stores.localkv(session).typed(Ticket)
+    tickets.put("1", Ticket(id=1, status=Status.PAID, code=UUID(int=7), priority=Priority.HIGH))
+    arrived = tickets.get("1")
+    assert arrived is not None
+    assert str(arrived.code) == str(UUID(int=7))
 
 
 class Invoice(SQLModel, table=True):
