@@ -27,6 +27,7 @@ from qstore.backends.session_writes import (
 )
 from qstore.backends.writes import needs_commit
 from qstore.backends.zope import current_transaction, transaction_manager
+from qstore.common.loggers import keep_enabled
 from qstore.compat.sqlalchemy import before_async_close
 from qstore.formats.naming import Naming
 
@@ -114,8 +115,10 @@ def warn_of_dropped(writes: SessionWrites) -> None:
     deferred = [write for write in writes.unexplained if isinstance(write, Write) and write.written_in is None]
     for warning in dict.fromkeys(write.warning for write in deferred):
         names = dict.fromkeys(str(write.value) for write in deferred if write.warning == warning)
+        keep_enabled(_log)
         _log.warning(warning, ", ".join(names))
     for send in writes.unexplained:
         if isinstance(send, Send) and send.task not in _warned_tasks:
             _warned_tasks.add(send.task)
+            keep_enabled(_log)
             _log.warning(SEND_LOST, send.task)

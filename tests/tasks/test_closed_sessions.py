@@ -1,6 +1,7 @@
 """A warning names the calls that a closed session drops, unless the application knows why."""
 
 import asyncio
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
@@ -188,3 +189,12 @@ def test_a_send_with_autocommit_is_no_lost_send(app, lost):
     with Session(app.engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
         app.recorder().send(session)
     assert (len(app.waiting()), lost()) == (1, [])
+
+
+@pytest.mark.parametrize("method", ["send", "send_on_commit"])
+def test_a_logger_that_a_migration_has_disabled_still_warns(app, caplog, monkeypatch, method):
+    monkeypatch.setattr(logging.getLogger("qstore"), "disabled", True)  # as `fileConfig` does
+    monkeypatch.setattr("qstore.backends.forgotten_commits._warned_tasks", set())
+    with app.sessions() as session:
+        getattr(app.recorder(), method)(session)
+    assert [record.msg for record in caplog.records] == [SEND_LOST if method == "send" else NOT_SENT]
