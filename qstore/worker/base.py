@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import (
@@ -17,7 +19,13 @@ from contextvars import ContextVar, copy_context
 from copy import copy
 from typing import Any, Self
 
+from sqlalchemy import Engine
+
+from qstore.backends.backend import backend_of
+from qstore.backends.database.errors import display_name
 from qstore.errors import InvalidInput, InvalidType, QstoreError
+from qstore.repository.connections import engine_behind
+from qstore.worker.logs import log
 from qstore.worker.loop import WorkerLoop
 from qstore.worker.process import stop_on_signals
 from qstore.worker.sessions.base import listen_to_sessions
@@ -119,6 +127,12 @@ class BaseWorker(ABC):
             return f"worker {self.settings}"
         return "worker " + "; ".join(f"{settings} from {settings.queue.name}" for settings in self.all_settings)
 
+    def _log_start(self) -> None:
+        """Name the databases too, because a worker in the wrong folder finds an empty file, and idles."""
+        engines = (engine_behind(settings.queue) for settings in self.all_settings)
+        databases = dict.fromkeys(map(_location, engines))
+        log(logging.INFO, "started %s, on %s", self, " and ".join(databases))
+
     @abstractmethod
     def _prepare(self) -> None:
         """Create the state that a sync or an async worker keeps between its runs."""
@@ -210,3 +224,10 @@ def _unsuppressed() -> Iterator[Callable[..., None]]:
     for error in errors:
         if error is not None:
             raise error
+
+
+def _location(engine: Engine) -> str:
+    """Return the absolute path of an engine's file, or the URL of its server without passwords."""
+    path = engine.url.database
+    is_path = backend_of(engine).has_write_lock and "uri" not in engine.url.query
+    return os.path.abspath(path) if path and is_path else display_name(engine)
