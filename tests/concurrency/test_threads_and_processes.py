@@ -10,7 +10,7 @@ import pytest
 
 from qstore import TransportRepository
 from qstore.backends.sql import Statement
-from qstore.backends.sqlite import write_lock
+from qstore.backends.sqlite import lock_queue
 from qstore.transport.sqlite import statements
 from tests.concurrency import ledger
 from tests.concurrency.workers import LEASE, drain, draining_worker
@@ -84,7 +84,7 @@ def test_logs_detect_an_ack_without_a_fence(tmp_path: Path, monkeypatch: pytest.
 def test_logs_detect_a_deferred_transaction_that_fails_without_waiting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(write_lock.WriteLock, "try_begin", lambda _, execute, **__: execute("BEGIN") is not None)
+    monkeypatch.setattr(lock_queue.LockQueue, "try_begin", lambda _, execute, **__: execute("BEGIN") is not None)
     with (
         TransportRepository.open(tmp_path / "transport.sqlite", event_type=str) as transport,
         pytest.raises(AssertionError, match="did not wait"),

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from qstore import LocalKvRepository
-from qstore.backends.sqlite import write_lock
-from qstore.backends.sqlite.write_lock import WriteLock
+from qstore.backends.sqlite import lock_queue
+from qstore.backends.sqlite.lock_queue import LockQueue
 from tests.support.cancelling import lock_held
 
 pytestmark = pytest.mark.slow
@@ -62,7 +62,7 @@ def test_writer_that_waits_creates_the_file_unless_fair_is_false(
     path: Path, connection: sqlite3.Connection, fair: bool
 ) -> None:
     with lock_held(path), pytest.raises(sqlite3.OperationalError, match="locked"):
-        WriteLock(str(path), fair=fair).begin(connection.execute, timeout=0.02)
+        LockQueue(str(path), fair=fair).begin(connection.execute, timeout=0.02)
     assert waiting_file(path).exists() is fair
     assert not fair or waiting_file(path).stat().st_size == 0
 
@@ -70,7 +70,7 @@ def test_writer_that_waits_creates_the_file_unless_fair_is_false(
 def test_writer_gets_the_lock_although_the_file_cannot_be_created(path: Path, connection: sqlite3.Connection) -> None:
     waiting_file(path).mkdir()
     with lock_held(path) as other:
-        lock = WriteLock(str(path))
+        lock = LockQueue(str(path))
         assert not lock.try_begin(connection.execute)
         other.execute("ROLLBACK")
         lock.begin(connection.execute, timeout=5)
@@ -80,8 +80,8 @@ def test_writer_gets_the_lock_although_the_file_cannot_be_created(path: Path, co
 def test_writer_whose_time_slice_is_over_lets_a_waiting_process_go_first(
     path: Path, connection: sqlite3.Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(write_lock, "TIME_SLICE", 3600)
-    lock = WriteLock(str(path))
+    monkeypatch.setattr(lock_queue, "TIME_SLICE", 3600)
+    lock = LockQueue(str(path))
     assert lock.try_begin(connection.execute)
     connection.execute("COMMIT")
     other_process_waits(path)
@@ -93,7 +93,7 @@ def test_writer_whose_time_slice_is_over_lets_a_waiting_process_go_first(
 
 def test_writer_passes_a_stopped_process_at_the_front_of_the_line(path: Path, connection: sqlite3.Connection) -> None:
     other_process_waits(path)
-    WriteLock(str(path)).begin(connection.execute, timeout=5)
+    LockQueue(str(path)).begin(connection.execute, timeout=5)
     assert connection.in_transaction
 
 
@@ -103,7 +103,7 @@ def test_processes_that_may_write_to_the_store_may_wait_for_the_lock(
 ) -> None:
     path.chmod(mode)
     with lock_held(path), pytest.raises(sqlite3.OperationalError, match="locked"):
-        WriteLock(str(path)).begin(connection.execute, timeout=0.02)
+        LockQueue(str(path)).begin(connection.execute, timeout=0.02)
     assert waiting_file(path).stat().st_mode & 0o777 == mode
 
 
@@ -111,7 +111,7 @@ def test_processes_that_may_write_to_the_store_may_wait_for_the_lock(
 def test_file_that_root_creates_belongs_to_the_owner_of_the_store(path: Path, connection: sqlite3.Connection) -> None:
     os.chown(path, 65534, 65533)
     with lock_held(path), pytest.raises(sqlite3.OperationalError, match="locked"):
-        WriteLock(str(path)).begin(connection.execute, timeout=0.02)
+        LockQueue(str(path)).begin(connection.execute, timeout=0.02)
     assert waiting_file(path).stat()[4:6] == (65534, 65533)
 
 
@@ -120,7 +120,7 @@ def test_symbolic_link_in_place_of_the_file_is_not_followed(
 ) -> None:
     waiting_file(path).symlink_to(tmp_path / "elsewhere")
     with lock_held(path), pytest.raises(sqlite3.OperationalError, match="locked"):
-        WriteLock(str(path)).begin(connection.execute, timeout=0.02)
+        LockQueue(str(path)).begin(connection.execute, timeout=0.02)
     assert not (tmp_path / "elsewhere").exists()
 
 
@@ -128,4 +128,4 @@ def test_writer_that_uses_a_symbolic_link_waits_in_the_same_queue(path: Path, co
     link = path.with_name("link.sqlite")
     link.symlink_to(path)
     other_process_waits(path)
-    assert not WriteLock(str(link)).try_begin(connection.execute)
+    assert not LockQueue(str(link)).try_begin(connection.execute)

@@ -20,7 +20,7 @@ import qstore
 from qstore import AsyncLocalQueueRepository, BackendUnsupported, Event, LocalKvRepository, LocalQueueRepository
 from qstore.backends.database import database
 from qstore.backends.sqlite import byte_locks
-from qstore.backends.sqlite.write_lock import WriteLock
+from qstore.backends.sqlite.lock_queue import LockQueue
 from qstore.common import shell
 from tests.support.command import lines
 from tests.support.host_revisions import Revisions
@@ -221,7 +221,7 @@ def wait_first_in_line(ready, path):
 def test_writer_lets_a_waiting_process_go_first(tmp_path):
     LocalKvRepository.open(tmp_path).close()
     path = str(tmp_path / "localkv.sqlite")
-    with closing(connect(path, isolation_level=None, timeout=0)) as connection, closing(WriteLock(path)) as lock:
+    with closing(connect(path, isolation_level=None, timeout=0)) as connection, closing(LockQueue(path)) as lock:
         with children((wait_first_in_line, path)) as [other]:
             other.wait_until_ready()
             assert not lock.try_begin(connection.execute)

@@ -31,7 +31,7 @@ from qstore.backends.database.errors import nested_write_error
 from qstore.backends.database.transaction import Row, StoreContext, Transaction
 from qstore.backends.sql import Statement
 from qstore.backends.sqlite.file import StoreFile
-from qstore.backends.sqlite.write_lock import WriteLock
+from qstore.backends.sqlite.lock_queue import LockQueue
 
 MAX_IDLE = 8
 """The most connections that stay open while no operation uses them."""
@@ -159,7 +159,7 @@ class GroupCommit:
 
     def __init__(self, file: StoreFile) -> None:
         self.file = file
-        self.lock = WriteLock(file.path, fair=file.fair)
+        self.lock = LockQueue(file.path, fair=file.fair)
         self._finalizer: finalize[..., GroupCommit] | None = None
         self.reset()
 

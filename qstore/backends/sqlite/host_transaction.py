@@ -26,7 +26,7 @@ from qstore.backends.database.errors import display_name, is_busy
 from qstore.backends.database.lock_waits import polls_for_write_lock
 from qstore.backends.database.watcher import threads_are_greenlets
 from qstore.backends.sqlite.aiosqlite_calls import call_in_thread
-from qstore.backends.sqlite.write_lock import WriteLock
+from qstore.backends.sqlite.lock_queue import LockQueue
 from qstore.compat.sqlalchemy import await_only, listen, savepoint_names
 from qstore.errors import BackendUnsupported, StoreBusy
 
@@ -97,7 +97,7 @@ def _roll_back_driver(connection: Connection) -> None:
         driver.rollback()
 
 
-_frequent_attempts = WriteLock("", fair=False)
+_frequent_attempts = LockQueue("", fair=False)
 """Polls for SQLite's write lock every millisecond. Without `fair`, it needs no `-waiting` file, and so no path."""
 
 _begun: WeakSet[Transaction] = WeakSet()

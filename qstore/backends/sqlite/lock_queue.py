@@ -33,8 +33,8 @@ QUEUE_TIMEOUT = 0.25
 """Seconds after which a waiting process ignores the queue: the first process in it may be stopped."""
 
 
-class WriteLock:
-    """The write lock of one file, for one process."""
+class LockQueue:
+    """The queue for the write lock of one file, as one process sees it."""
 
     def __init__(self, path: str, *, fair: bool = True) -> None:
         self._store = path
