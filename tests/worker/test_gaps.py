@@ -264,7 +264,7 @@ def probes(monkeypatch: pytest.MonkeyPatch) -> list[float]:
         probes.append(timed_probe(gaps))
         return 0
 
-    monkeypatch.setattr(SQLiteGaps, "_is_due", lambda _: True)
+    monkeypatch.setattr(SQLiteGaps, "_decide_on_gap", lambda _: True)
     monkeypatch.setattr(SQLiteGaps, "_timed_probe", probe)
     monkeypatch.setattr(gaps, "PROBES", 1)
     return probes

@@ -210,7 +210,8 @@ class SQLiteGaps(Gaps):
 
     @override
     def wait(self, waiter: Waiter, connection: Connection | None = None) -> None:
-        if not self._is_due():
+        needs_gap = self._decide_on_gap()
+        if not needs_gap:
             return
         if connection is not None and backend_of(connection).may_have_write_lock(connection):
             return
@@ -307,7 +308,8 @@ class SQLiteGaps(Gaps):
             for waiter in list(self.waiters):
                 waiter.extend_timeout(waited)
 
-    def _is_due(self) -> bool:
+    def _decide_on_gap(self) -> bool:
+        """Return whether to leave a gap now. If the worker is not busy, this settles that the period gets no gap."""
         period = _current_period()
         if period == self._period:
             return False
@@ -318,7 +320,8 @@ class SQLiteGaps(Gaps):
 
     def _leave_gap_if_due(self) -> None:
         with self._gap_lock:
-            if not self._is_due():
+            needs_gap = self._decide_on_gap()
+            if not needs_gap:
                 return
             with self._usage.suspended(), suppress(QstoreError, *TRANSIENT):  # the next write reports the error
                 self._leave_gap()
