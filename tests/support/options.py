@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Generator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,7 +16,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     add = parser.getgroup("qstore").addoption
     databases = ("sqlite", "postgresql", "mysql")
     add("--db", action="append", choices=databases, help="run only the cases on this database; can be repeated")
-    add("--slow", action="store_true", help="also run the slow cases")
+    add("--slow", action="store_true", help="also run the slow cases of folders, as of a named file")
     add("--all", action="store_true", help="also run the slow and the exhaustive cases")
     add("--seed", type=int, help="add this number to the seeds of the random tests")
     add("--repeat-timing", action="store_true", help="repeat a failed test with the marker `timing` once")
@@ -30,8 +31,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     selected, deselected = [], []
+    named_files = _named_files(config)
     for item in items:
-        if _is_selected(item):
+        if _is_selected(item, named_files):
             selected.append(item)
         else:
             deselected.append(item)
@@ -62,7 +64,13 @@ def _database(markers: set[str]) -> str:
     return "postgresql" if "postgresql" in markers else "sqlite"
 
 
-def _is_selected(item: pytest.Item) -> bool:
+def _named_files(config: pytest.Config) -> set[Path]:
+    """Return the paths on the command line, without `::test_name`. A file among them runs its slow cases too."""
+    names = (argument.partition("::")[0] for argument in config.args)
+    return {Path(os.path.abspath(config.invocation_params.dir / name)) for name in names}
+
+
+def _is_selected(item: pytest.Item, named_files: set[Path]) -> bool:
     markers = _markers(item)
     if _database(markers) not in _databases(item.config):
         return False
@@ -70,7 +78,7 @@ def _is_selected(item: pytest.Item) -> bool:
         return True
     if "exhaustive" in markers or _has_exhaustive_parameters(item):
         return False
-    return item.config.option.slow or "slow" not in markers
+    return item.config.option.slow or "slow" not in markers or item.path in named_files
 
 
 def _has_exhaustive_parameters(item: pytest.Item) -> bool:

@@ -47,6 +47,9 @@ def test_flaky():
         ("--db postgresql", "server"),
         ("--db sqlite --slow", "quick slow differing"),
         ("--all", "quick server slow exhaustive matching differing"),
+        ("suite", "quick server"),
+        ("suite/test_all.py", "quick server slow differing"),
+        ("suite/test_all.py::test_slow", "slow"),
         ("--repeat-timing", "quick server timing"),
     ],
 )
