@@ -16,7 +16,12 @@ def start_line(url, caplog):
     engine = create_engine(url)
     metadata.create_all(engine)
     worker = tasks.worker(sessionmaker(engine), handle_signals=False)
-    tasks.task(name="stop")(lambda: worker.stop()).send(engine)
+
+    @tasks.task
+    def stop() -> None:
+        worker.stop()
+
+    stop.send(engine)
     with caplog.at_level(logging.INFO, "qstore.worker"):
         worker.run()
     engine.dispose()
