@@ -5,8 +5,6 @@ An outage passes by itself, and is no fault of the application. So it is retried
 
 from __future__ import annotations
 
-import re
-import sqlite3
 import traceback
 from collections.abc import Iterator
 from functools import partial
@@ -15,12 +13,10 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.binds import same_database
-from qstore.backends.database import errors
+from qstore.backends.database.errors import engine_of_store_error
+from qstore.backends.database.outages import is_kind_of_outage, is_meant_for_reading, is_refused_as_read_only
 from qstore.errors import BackendUnsupported, StoreBusy, StoreFull
 from qstore.worker.outcomes import ErrorClasses, Reject, is_retried, is_transient
-
-_ASKS_NOT_TO_WAIT = re.compile(r"\b(NOWAIT|WAIT\s+\d)", re.IGNORECASE)
-_NOWAIT_ON_POSTGRESQL = "could not obtain lock"
 
 
 def may_retry(error: BaseException, retry_on: ErrorClasses, engine: Engine, *, has_steps: bool) -> bool:
@@ -49,79 +45,17 @@ def is_outage(error: BaseException, engine: Engine, *, follows_causes: bool) -> 
 def _is_known_outage(error: BaseException, engine: Engine) -> bool:
     """Whether an error has one of the kinds of an outage, and is known to come from the database of `engine`."""
     raised = _untranslated(error)
-    is_read_only = _is_read_only(raised)
-    has_kind_of_outage = (
-        isinstance(error, (StoreBusy, StoreFull))
-        or errors.is_outage(raised)  # a connection is lost or refused, or the pool has none
-        or errors.mysql_code(raised) in errors.MYSQL_TOO_MANY_CONNECTIONS
-        or errors.is_conflict_error(raised)
-        or _is_lock_timeout(raised)
-        or _is_disk_full(raised)
-        or _is_out_of_memory(raised)
-        or _is_cancelled_in_store(raised)
-        or is_read_only
-    )
-    if not has_kind_of_outage:
+    if not isinstance(error, (StoreBusy, StoreFull)) and not is_kind_of_outage(raised):
         return False
     source = _source_of(raised) or _source_of(error)
     if source is None or not _has_database_of(source.engine, engine):
         return False
-    if not is_read_only:
+    if not is_refused_as_read_only(raised):
         return True
     # The application can have a second engine for reading, with the same URL. Stores expect a writable one.
     is_of_store = isinstance(error, BackendUnsupported)
     expects_writes = is_of_store or source.engine.dialect is engine.dialect
-    return expects_writes and not _is_meant_for_reading(source)
-
-
-def _is_lock_timeout(error: BaseException) -> bool:
-    if errors.sqlstate(error) == "55P03" or errors.mysql_code(error) == errors.MYSQL_LOCK_TIMEOUT:
-        return not _has_refused_to_wait(error)
-    return errors.is_busy(_of_driver(error))
-
-
-def _has_refused_to_wait(error: BaseException) -> bool:
-    """Whether the application has asked for an error in place of a lock. It has the code of a lock timeout."""
-    statement = getattr(error, "statement", None) or ""  # it is missing or another one for a cursor or a function
-    return bool(_ASKS_NOT_TO_WAIT.search(statement)) or _NOWAIT_ON_POSTGRESQL in str(_of_driver(error))
-
-
-def _is_disk_full(error: BaseException) -> bool:
-    return (
-        _sqlite_code(error) in errors.DISK_FULL_CODES
-        or errors.sqlstate(error) == "53100"
-        or errors.mysql_code(error) in errors.MYSQL_DISK_FULL
-    )
-
-
-def _is_out_of_memory(error: BaseException) -> bool:
-    return errors.sqlstate(error) == "53200" or errors.mysql_code(error) in errors.MYSQL_OUT_OF_MEMORY
-
-
-def _is_cancelled_in_store(error: BaseException) -> bool:
-    """Whether the server has cancelled a statement of qstore. The application's statement can just be too slow."""
-    return errors.is_cancelled_statement(error) and errors.engine_of_store_error(error) is not None
-
-
-def _is_read_only(error: BaseException) -> bool:
-    return (
-        _sqlite_code(error) == sqlite3.SQLITE_READONLY
-        or errors.sqlstate(error) == "25006"
-        or errors.mysql_code(error) in errors.MYSQL_READ_ONLY
-    )
-
-
-def _is_meant_for_reading(source: Connection | Engine) -> bool:
-    """Whether the application has made a connection, an engine or a store read-only."""
-    return bool(source.get_execution_options().get("postgresql_readonly")) or errors.is_read_only(source.engine)
-
-
-def _sqlite_code(error: BaseException) -> int | None:
-    return getattr(_of_driver(error), "sqlite_errorcode", None)
-
-
-def _of_driver(error: BaseException) -> BaseException:
-    return (error.orig if isinstance(error, DBAPIError) else None) or error
+    return expects_writes and not is_meant_for_reading(source)
 
 
 def _untranslated(error: BaseException) -> BaseException:
@@ -154,7 +88,7 @@ def _with_causes(error: BaseException) -> Iterator[BaseException]:
 def _source_of(error: BaseException) -> Connection | Engine | None:
     """Return the connection or engine on which a statement has failed, or None if that is unknown."""
     passed = _passed_by(error)
-    return passed[-1] if passed else errors.engine_of_store_error(error)
+    return passed[-1] if passed else engine_of_store_error(error)
 
 
 def _has_database_of(one: Engine, other: Engine) -> bool:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sqlite3
 import traceback
 
 from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.errors import is_of_driver, is_read_only_error, mysql_code, primary_code
+from qstore.backends.database.errors import is_of_driver, mysql_code
+from qstore.backends.database.outages import is_refused_as_read_only
 from qstore.errors import BackendUnsupported, QstoreError, StoreBusy, StoreFull
 
 
@@ -15,10 +15,7 @@ def is_write_refused(error: QstoreError) -> bool:
     """Whether a store was not written because its database is busy, full or read-only."""
     if not isinstance(error, BackendUnsupported):
         return isinstance(error, (StoreBusy, StoreFull))
-    cause = error.__cause__.orig if isinstance(error.__cause__, DBAPIError) else error.__cause__
-    if isinstance(cause, sqlite3.Error):
-        return primary_code(cause) == sqlite3.SQLITE_READONLY
-    return is_read_only_error(error)
+    return error.__cause__ is not None and is_refused_as_read_only(error.__cause__)
 
 
 def has_failed_to_connect(error: BaseException) -> bool:
