@@ -27,6 +27,7 @@ from tests.benchmarks.measuring import Scale
 SECTIONS = {
     "tasks": "tasks against other task queues",
     "light_load": "20 tasks a second against other task queues",
+    "fleet": "the same load with 1, 4 and 16 workers",
     "limits": "a concurrency limit that is reached, against pgqueuer",
     "start": "the start of an application and of a worker",
     "workflows": "workflows against other engines",

@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
@@ -25,8 +24,7 @@ __all__ = ["lines"]
 LATENCY = "latency"
 CPU = "CPU"
 STATEMENTS = "statements"
-FOUR_WORKERS = "statements, 4 workers"
-UNITS = {LATENCY: (1000, " ms"), CPU: (1, " µs"), STATEMENTS: (1, ""), FOUR_WORKERS: (1, "")}
+UNITS = {LATENCY: (1000, " ms"), CPU: (1, " µs"), STATEMENTS: (1, "")}
 LIMITS = {(LATENCY, "pgqueuer"): at_most(1.5)}
 
 
@@ -50,31 +48,25 @@ def _race(applications: dict[str, Application], scale: Scale) -> Results:
             if application.engine.name == "postgresql":
                 results[STATEMENTS][name].append((statements_after - statements) / calls)
     for name, application in applications.items():  # counts vary little, so one round is enough
-        if application.engine.name == "postgresql":
-            results[FOUR_WORKERS][name].append(_statements(application, calls, workers=4))
-        else:
-            results[STATEMENTS][name].append(_statements(application, calls, workers=1))
+        if application.engine.name == "sqlite":
+            results[STATEMENTS][name].append(_statements_on_sqlite(application, calls))
     return results
 
 
-def _statements(application: Application, calls: int, *, workers: int) -> float:
-    """Return the statements of all workers together, for each call."""
-    with ExitStack() as stack:
-        for number in range(workers):
-            stack.enter_context(racing.working(application, number, traces_sqlite=application.engine.name == "sqlite"))
-        racing.warm_up_all(application, workers)
-        before = sum(racing.statements(application, number) for number in range(workers))
+def _statements_on_sqlite(application: Application, calls: int) -> float:
+    """Return the worker's statements for each call. Tracing them costs CPU time, so this is a run of its own."""
+    with racing.working(application, traces_sqlite=True):
+        racing.warm_up_all(application, 1)
+        before = racing.statements(application)
         racing.latency(application, calls)
-        after = sum(racing.statements(application, number) for number in range(workers))
+        after = racing.statements(application)
         time.sleep(LAST_ACKS)
     return (after - before) / calls
 
 
 def _compared(database: str, results: Results) -> Iterator[Line]:
     for ours in (SYNC, ASYNC):
-        for column in (STATEMENTS, FOUR_WORKERS):
-            if ours in results[column]:
-                yield plain(f"{database}, {column}, {ours}", median(results[column][ours]), "for each task")
+        yield plain(f"{database}, {STATEMENTS}, {ours}", median(results[STATEMENTS][ours]), "for each task")
         for column in (LATENCY, CPU):
             for peer in (name for name in results[column] if name not in (SYNC, ASYNC)):
                 limit = LIMITS.get((column, peer))
