@@ -85,7 +85,18 @@ nav:
       - open-transactions.md
   - Reference:
       - concepts.md
-      - api.md
+      - API:
+          - api.md
+          - api/stores.md
+          - api/application.md
+          - api/tasks.md
+          - api/calls.md
+          - api/steps.md
+          - api/workers.md
+          - api/views.md
+          - api/view-results.md
+          - api/integrations.md
+          - api/errors.md
       - command-line.md
       - size-limits.md
       - guarantees.md

@@ -7,7 +7,8 @@ from inspect import ismodule
 
 from tests.support.manual import DOCS, text_of
 
-PAGE = text_of(DOCS / "api.md")
+PAGE = "\n".join(map(text_of, [DOCS / "api.md", *sorted((DOCS / "api").glob("*.md"))]))
+"""The text of all its pages."""
 
 ENTRY = re.compile(r"(?m)^::: (\S+)\n((?: +.*\n)*)")
 

@@ -27,7 +27,8 @@ def test_lines_of_code_fit_on_the_page(page: Path) -> None:
 def test_the_index_lists_each_page_and_the_readme_links_to_it() -> None:
     overview = DOCS / "index.md"
     assert "(docs/index.md)" in text_of(README)
-    listed = {overview.parent / link for link in re.findall(r"\]\(([^)#]*)", text_of(overview))}
+    tables = text_of(overview) + text_of(DOCS / "api.md")  # the latter lists the pages of the API reference
+    listed = {DOCS / link for link in re.findall(r"\]\(([^)#]*)", tables)}
     assert set(DOCS.rglob("*.md")) - listed == {DOCS / "index.md"}
 
 

@@ -88,8 +88,8 @@ def resolve(name: str) -> Any:
 
 def listed_members(site: Path) -> dict[str, list[str]]:
     """The classes of which the API page of a release lists only some members. The others are not public."""
-    page = site / "source" / "docs" / "api.md"
-    text = page.read_text(encoding="utf-8") if page.exists() else ""
+    docs = site / "source" / "docs"
+    text = "\n".join(page.read_text(encoding="utf-8") for page in (*docs.glob("api.md"), *docs.glob("api/*.md")))
     lists = re.findall(r"::: qstore\.([A-Z]\w+)\s+options:\s+members: \[(.+)]", text)
     return {name: members.split(", ") for name, members in lists}
 
