@@ -25,7 +25,7 @@ def _defined(file: str) -> frozenset[str]:
 
 
 def _named(line: str) -> list[tuple[str, str]]:
-    """Return the files and tests that a table row names."""
+    """Return the files and tests that a row of the cases names."""
     parts = re.findall(r"`(?:tests/)?([\w/]+/test_\w+\.py)`: ((?:`test_\w+`(?:, )?)+)", line)
     return [(file, test) for file, tests in parts for test in re.findall(r"`(\w+)`", tests)]
 
@@ -44,5 +44,6 @@ def test_every_guarantee_has_tests() -> None:
     rows = table.splitlines()
     assert len(rows) >= 7
     for row in rows:
-        assert _named(row), row
-        assert [test for file, test in _named(row) if test not in _defined(file)] == [], row
+        files = re.findall(r"`([\w/]+\.py)`<!--([\w,]+)-->", row)  # the page shows the file, and hides its tests
+        assert files, row
+        assert [test for file, tests in files for test in tests.split(",") if test not in _defined(file)] == [], row
