@@ -94,6 +94,11 @@ class Article(SQLModel, table=True):
     updated_at: datetime | None = Field(default=None, sa_column_kwargs={"onupdate": func.now()})
 
 
+class Counter(SQLModel, table=True):
+    id: int = Field(primary_key=True)
+    hits: int = 0
+
+
 class Delivery(BaseModel):
     parcels: list[Parcel]
 
@@ -247,6 +252,15 @@ def test_a_new_row_needs_no_id(session):
 def test_a_row_can_lack_some_attributes(session, pear):
     session.refresh(pear, ["name"])
     assert as_received(session, pear) == {"name": "pear"}
+
+
+def test_a_row_is_refused_if_an_attribute_that_is_not_loaded_would_arrive_as_its_default(session):
+    counter = Counter(id=1, hits=5)
+    session.add(counter)
+    session.flush()
+    session.expire(counter, ["hits"])
+    with pytest.raises(qstore.InvalidInput):
+        stores.localkv(session).typed(Counter).put("1", counter)
 
 
 def test_a_copy_from_before_the_commit_has_its_values(session, pear):
