@@ -343,6 +343,13 @@ def test_nowait_in_a_function_of_the_database_takes_the_fallback(app):
     assert run_workflow(app, lock_notes) == FALLBACK
 
 
+@pytest.mark.parametrize("app", [MYSQL], indirect=True)
+def test_a_file_that_the_server_may_not_read_takes_the_fallback(app):
+    message = "The MySQL server is running with the --secure-file-priv option so it cannot execute this statement"
+    load = text(f"SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1290, MESSAGE_TEXT = '{message}'")
+    assert run_workflow(app, lambda session: session.execute(load)) == FALLBACK
+
+
 @each_database
 @pytest.mark.parametrize(
     "statement", ["INSERT INTO notes (id, text) VALUES (1, NULL)", "SELEKT 1", "SELECT missing FROM notes"]

@@ -59,11 +59,9 @@ def _is_cancelled_in_store(error: BaseException) -> bool:
 
 def is_refused_as_read_only(error: BaseException) -> bool:
     """Whether a database has refused a write, because it or the connection is read-only."""
-    return (
-        _sqlite_code(error) == sqlite3.SQLITE_READONLY
-        or errors.sqlstate(error) == "25006"
-        or errors.mysql_code(error) in errors.MYSQL_READ_ONLY
-    )
+    if errors.mysql_code(error) in errors.MYSQL_READ_ONLY:
+        return "secure-file-priv" not in str(_of_driver(error))  # this option refuses LOAD DATA with the same number
+    return _sqlite_code(error) == sqlite3.SQLITE_READONLY or errors.sqlstate(error) == "25006"
 
 
 def is_meant_for_reading(source: Connection | Engine) -> bool:
