@@ -22,6 +22,7 @@ from uuid import UUID
 from pydantic import BaseModel, ConfigDict, PydanticUserError, TypeAdapter
 from sqlalchemy import JSON, Integer, String, TypeDecorator, inspect
 
+from qstore.compat.sqlalchemy import variants_of
 from qstore.errors import InvalidInput
 
 _log = logging.getLogger("qstore")
@@ -137,11 +138,16 @@ def plain_fields(kind: type[BaseModel]) -> frozenset[str]:
     """Return the fields for which the database returns text or an integer, whatever type they declare."""
     names = set[str]()
     for name, column in inspect(kind, raiseerr=True).columns.items():
-        returned = _returned_type(column.type)
-        has_enum_class = getattr(returned, "enum_class", None) is not None  # SQLAlchemy's Enum is a String
-        if isinstance(returned, (String, Integer)) and not has_enum_class:
+        variants = variants_of(column.type) or {}
+        if all(map(_returns_text_or_integer, [column.type, *variants.values()])):
             names.add(name)
     return frozenset(names)
+
+
+def _returns_text_or_integer(column_type: object) -> bool:
+    returned = _returned_type(column_type)
+    has_enum_class = getattr(returned, "enum_class", None) is not None  # SQLAlchemy's Enum is a String
+    return isinstance(returned, (String, Integer)) and not has_enum_class
 
 
 def _returned_type(column_type: object) -> object:

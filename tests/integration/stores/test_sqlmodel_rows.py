@@ -9,7 +9,7 @@ from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, PlainSerializer, PlainValidator, computed_field
-from sqlalchemy import JSON, Integer, MetaData, PickleType, String, TypeDecorator, create_engine, func
+from sqlalchemy import JSON, Column, Integer, MetaData, PickleType, String, TypeDecorator, Uuid, create_engine, func
 from sqlalchemy.orm import Session
 
 import qstore
@@ -416,6 +416,19 @@ def test_a_new_row_can_have_the_declared_types_in_such_columns(session):
     arrived = tickets.get("1")
     assert arrived is not None
     assert str(arrived.code) == str(UUID(int=7))
+
+
+class Voucher(SQLModel, table=True):
+    id: int = Field(primary_key=True)
+    code: UUID = Field(sa_column=Column(String(36).with_variant(Uuid(), "postgresql")))
+
+
+def test_a_text_column_with_a_variant_of_another_type_keeps_the_declared_type(session):
+    vouchers = stores.localkv(session).typed(Voucher)
+    vouchers.put("1", Voucher(id=1, code=UUID(int=7)))
+    arrived = vouchers.get("1")
+    assert arrived is not None
+    assert arrived.code == UUID(int=7)
 
 
 class Invoice(SQLModel, table=True):
