@@ -237,6 +237,15 @@ def test_no_class_is_taken_for_a_moved_class_if_two_modules_have_one_that_fits()
     assert not isinstance(stored_errors.load(stored, refuse), candidates)
 
 
+def test_a_class_of_a_package_that_is_only_not_imported_has_not_moved(tmp_path, monkeypatch):
+    (tmp_path / "lazy_vendor.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    stored = stored_by_earlier_code(lambda: class_in("lazy_vendor.errors", "Missing")("old"))
+    unrelated = class_in("shop", "Missing")
+
+    assert not isinstance(stored_errors.load(stored, refuse), unrelated)
+
+
 def test_an_enum_that_has_moved_is_found_by_its_name_and_its_member():
     def enum_in(module, members):
         return Enum("CardState", members, module=module)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum
+from importlib.util import find_spec
 from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, Never
 
@@ -172,11 +174,17 @@ def _find_classes(base: type, name: list[str], fits: Callable[[Any], bool]) -> t
     module, qualified_name = name
     namesakes = dict.fromkeys(_subclasses(base, qualified_name))
     unmoved = tuple(cls for cls in namesakes if cls.__module__ == module)
-    if unmoved:
+    if unmoved or not namesakes or _is_not_imported_yet(module):
         return unmoved
     moved = tuple(cls for cls in namesakes if fits(cls))
     new_modules = {cls.__module__ for cls in moved}
     return moved if len(new_modules) == 1 else ()
+
+
+def _is_not_imported_yet(module: str) -> bool:
+    """Whether the package of a module is installed, but not imported. A replay skips the imports inside of steps."""
+    package = module.partition(".")[0]
+    return package not in sys.modules and find_spec(package) is not None
 
 
 def _error_classes(names: list[list[str]]) -> tuple[Any, ...]:
