@@ -306,7 +306,8 @@ def test_every_command_can_print_json(tmp_path: Path) -> None:
         found |= {f"{group} {name}": it for name, it in options(program.commands[group].commands).items()}  # type: ignore[attr-defined]  # the type of a group of commands is not public
         del found[group]
     assert len(found) >= 24
-    assert [name for name, has in found.items() if "--json" not in has] == ["web", "work", "demo", "migrate sql"]
+    without_json = [name for name, has in found.items() if "--json" not in has]
+    assert without_json == ["web", "views", "work", "demo", "migrate sql"]
     assert Event.__name__
 
 

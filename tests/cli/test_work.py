@@ -163,7 +163,7 @@ def test_queues_can_be_chosen_and_each_gets_the_concurrency(
         line = process.stderr.readline()
         process.terminate()
         process.communicate(timeout=PATIENCE)
-    assert line.endswith(f"worker {name}: print, 3 at a time from mails; {name}: print, 3 at a time from bills\n")
+    assert f"worker {name}: print, 3 at a time from mails; {name}: print, 3 at a time from bills, on " in line
     assert process.returncode == 0
 
 
@@ -183,7 +183,7 @@ def test_the_total_concurrency_can_be_replaced(tmp_path: Path, options: list[str
         process.terminate()
         process.communicate(timeout=PATIENCE)
     assert f"{urgent} at a time with priority 1 from urgent; " in line
-    assert line.endswith(f"{bulk} at a time with priority 0 from bulk\n")
+    assert f"{bulk} at a time with priority 0 from bulk, on " in line
     assert process.returncode == 0
 
 
