@@ -14,7 +14,12 @@ from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.binds import same_database
 from qstore.backends.database.errors import engine_of_store_error
-from qstore.backends.database.outages import is_kind_of_outage, is_meant_for_reading, is_refused_as_read_only
+from qstore.backends.database.outages import (
+    is_kind_of_outage,
+    is_meant_for_reading,
+    is_of_attached_file,
+    is_refused_as_read_only,
+)
 from qstore.errors import BackendUnsupported, StoreBusy, StoreFull
 from qstore.worker.outcomes import ErrorClasses, Reject, is_retried, is_transient
 
@@ -48,7 +53,7 @@ def _is_known_outage(error: BaseException, engine: Engine) -> bool:
     if not isinstance(error, (StoreBusy, StoreFull)) and not is_kind_of_outage(raised):
         return False
     source = _source_of(raised) or _source_of(error)
-    if source is None or not _has_database_of(source.engine, engine):
+    if source is None or not _has_database_of(source.engine, engine) or is_of_attached_file(raised):
         return False
     if not is_refused_as_read_only(raised):
         return True

@@ -448,6 +448,20 @@ def test_an_error_of_a_localkv_in_another_file_takes_the_fallback(app, engine_fo
 
 
 @pytest.mark.parametrize("app", ["sqlite"], indirect=True)
+def test_a_write_to_an_attached_read_only_file_takes_the_fallback(app, tmp_path):
+    archive = tmp_path / "archive.sqlite"
+    with closing(sqlite3.connect(archive)) as connection:
+        connection.execute("CREATE TABLE orders (id)")
+
+    def write(session):
+        session.execute(text("ATTACH :uri AS archive"), {"uri": str(archive)})
+        with pragma(session.connection(), "query_only", 1):
+            session.execute(text("INSERT INTO archive.orders VALUES (1)"))
+
+    assert run_workflow(app, write) == FALLBACK
+
+
+@pytest.mark.parametrize("app", ["sqlite"], indirect=True)
 def test_an_error_whose_database_is_unknown_takes_the_fallback(app):
     def write(_):
         with closing(sqlite3.connect(app.engine.url.database)) as connection:

@@ -12,6 +12,7 @@ from qstore.backends.database import errors
 
 _ASKS_NOT_TO_WAIT = re.compile(r"\b(NOWAIT|WAIT\s+\d)", re.IGNORECASE)
 _NOWAIT_ON_POSTGRESQL = "could not obtain lock"
+_WRITES_TO_ATTACHED_FILE = re.compile(r'\b(INTO|UPDATE|DELETE\s+FROM)\s+"?+(?!main\b)\w+"?\.', re.IGNORECASE)
 
 
 def is_kind_of_outage(error: BaseException) -> bool:
@@ -62,6 +63,12 @@ def is_refused_as_read_only(error: BaseException) -> bool:
     if errors.mysql_code(error) in errors.MYSQL_READ_ONLY:
         return "secure-file-priv" not in str(_of_driver(error))  # this option refuses LOAD DATA with the same number
     return _sqlite_code(error) == sqlite3.SQLITE_READONLY or errors.sqlstate(error) == "25006"
+
+
+def is_of_attached_file(error: BaseException) -> bool:
+    """Whether SQLite has refused a write to a table whose name has the schema of an attached file."""
+    statement = getattr(error, "statement", None) or ""
+    return _sqlite_code(error) is not None and bool(_WRITES_TO_ATTACHED_FILE.search(statement))
 
 
 def is_meant_for_reading(source: Connection | Engine) -> bool:
