@@ -29,8 +29,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 
 import qstore
 from qstore.repository import Repository
-from tests.docs.api_page import ENTRY, PAGE, shown_members
-from tests.support.manual import ROOT, Block, blocks_of
+from tests.docs.api_page import ENTRY, shown_members
+from tests.support.manual import DOCS, ROOT, Block, blocks_of, text_of
 
 pytestmark = pytest.mark.slow
 
@@ -123,10 +123,9 @@ def close_all(names: dict[str, Any]) -> None:
 def documented() -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the classes and functions of tasks, steps, workers and views, and the methods of these classes."""
     entries, methods = {}, {}
-    for section in PAGE.split("\n## "):
-        if section.partition("\n")[0] not in ("Tasks", "Steps", "Workers", "Inspection"):
-            continue
-        for path, options in ENTRY.findall(section):
+    for page in ("tasks", "calls", "steps", "workers", "views", "view-results"):
+        text = text_of(DOCS / "api" / f"{page}.md").partition("\n## The activity store")[0]
+        for path, options in ENTRY.findall(text):
             entry = resolve_name(path)
             members = {f"{path}.{name}": getattr(entry, name, None) for name in shown_members(entry, options)}
             if inspect.ismodule(entry):
