@@ -182,6 +182,7 @@ def refusing_connections(proxy):
 
 
 @each_server
+@pytest.mark.timing
 def test_a_silent_connection_is_replaced(engine, watcher, driver, monkeypatch):
     monkeypatch.setattr(subscription, "SILENCE", 0.3)
     with proxy_for(engine.url) as proxy:
