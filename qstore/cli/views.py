@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 from sqlalchemy import Connection
 
+from qstore.backends.backend import backend_of
 from qstore.backends.binds import reading
 from qstore.backends.database.errors import translating_errors
 from qstore.cli.inspect import viewing
@@ -46,7 +47,7 @@ def views(
     """  # noqa: D301  click does not wrap the paragraph after \b
     naming_of(prefix, schema)  # refuses invalid names
     with _connected(place) as connection:
-        if schema is not None and connection.dialect.name == "sqlite":
+        if schema is not None and backend_of(connection).has_write_lock:
             raise InvalidInput("schema", "expected no schema on SQLite")
         if drop:  # this also works if no store is left
             script = drop_script(connection, schema)
