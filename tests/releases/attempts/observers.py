@@ -94,7 +94,10 @@ class Log(logging.Handler):
         error = record.exc_info and record.exc_info[1]
         if type(error) is qstore.Retry:  # only releases before 0.12.0 log its traceback
             error = None
-        self._trace.add(f"log: {record.levelname} {record.name}: {record.getMessage()} {fields} {error!r}")
+        text = record.getMessage()
+        if text.startswith("started worker"):  # only releases since 0.13.0 name the database
+            text = text.partition(", on ")[0]
+        self._trace.add(f"log: {record.levelname} {record.name}: {text} {fields} {error!r}")
 
 
 class Middleware(qstore.Middleware):
