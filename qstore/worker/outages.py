@@ -52,8 +52,10 @@ def _is_known_outage(error: BaseException, engine: Engine) -> bool:
     raised = _untranslated(error)
     if not isinstance(error, (StoreBusy, StoreFull)) and not is_kind_of_outage(raised):
         return False
+    if is_of_attached_file(raised):
+        return False
     source = _source_of(raised) or _source_of(error)
-    if source is None or not _has_database_of(source.engine, engine) or is_of_attached_file(raised):
+    if source is None or not _has_database_of(source.engine, engine):
         return False
     if not is_refused_as_read_only(raised):
         return True
