@@ -31,7 +31,7 @@ UNFINISHED = ("queued", "running")
 
 
 class BankDown(Exception):
-    """What the tasks list in `retry_on`. It is never raised."""
+    """The exception that the tasks list in `retry_on`. It is never raised."""
 
 
 class PaymentFailed(Exception):
@@ -40,7 +40,7 @@ class PaymentFailed(Exception):
 
 @dataclass
 class Ending:
-    """What a call leaves behind."""
+    """The final state and the effects of a call."""
 
     state: str
     rows: list[str]
@@ -92,7 +92,7 @@ def new_database(dialect: str, directory: Path) -> Iterator[Database]:
 
 
 class Application(ABC):
-    """What the sync and the async application share."""
+    """The common parts of the sync and the async application."""
 
     def __init__(self, database: Database, faults: Faults) -> None:
         class Base(DeclarativeBase):

@@ -23,7 +23,7 @@ LOSSES_TO_LEAVE = 2
 
 @dataclass
 class _Race:
-    """What a worker has seen of one key since it last woke a call of that key."""
+    """A worker's observations of one key since it last woke a call of that key."""
 
     losses: int = 0
     asleep_at: float = math.inf
