@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection, Engine, text
 
+from qstore.backends.database.errors import noting_store_errors
 from qstore.backends.postgresql.engine import connected
 
 READ = "SELECT current_setting('role'), current_setting('search_path')"
@@ -24,7 +25,8 @@ class Identity(NamedTuple):
 
 def identity_of(connection: Connection) -> Identity:
     """Read the current role and `search_path` of a connection."""
-    return Identity(*connection.exec_driver_sql(READ).one())
+    with noting_store_errors(connection.engine):
+        return Identity(*connection.exec_driver_sql(READ).one())
 
 
 def default_identity(engine: Engine) -> Identity:
@@ -47,6 +49,11 @@ def acting_as(
         return
     if keeps_path:
         wanted = wanted._replace(search_path=", ".join(filter(None, (found.search_path, wanted.search_path))))
-    connection.execute(SET_LOCAL, wanted._asdict())
+    _switch_to(connection, wanted)
     yield True
-    connection.execute(SET_LOCAL, found._asdict())
+    _switch_to(connection, found)
+
+
+def _switch_to(connection: Connection, wanted: Identity) -> None:
+    with noting_store_errors(connection.engine):
+        connection.execute(SET_LOCAL, wanted._asdict())

@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import steps
+from qstore.backends import identity
 from tests.support.application import Note, message
 from tests.support.databases import empty_database
 from tests.support.marks import MYSQL, POSTGRESQL
@@ -254,6 +255,29 @@ def test_a_cancelled_statement_of_qstore_starts_no_fallback(app, engine_for, rea
                 app.tasks.stores.localkv(session if reader == "localkv" else engine).get("key")
 
     assert run_workflow(app, read) == RETRIED
+
+
+@pytest.mark.parametrize("app", [POSTGRESQL], indirect=True)
+@pytest.mark.parametrize("position", [1, 2, 3], ids=["read", "switch", "restore"])
+def test_a_task_is_retried_if_the_change_to_the_workers_search_path_is_cancelled(app, position):
+    """The worker publishes a task's entries before the commit, with its own `search_path`."""
+    seen = []
+
+    def cancel(_connection, _cursor, statement, parameters, *_):
+        is_for_entry = statement == identity.READ or (seen and "set_config('role'" in statement)
+        if is_for_entry:
+            seen.append(statement)
+            if len(seen) == position:
+                return failing_statement("postgresql", "cancelled"), ()
+        return statement, parameters
+
+    def publish(session):
+        session.execute(text("SET LOCAL search_path = public, pg_temp"))
+        app.tasks.stores.localkv(session).topic("news", int).publish(1)
+        event.listen(session.connection(), "before_cursor_execute", cancel, retval=True)
+
+    assert run_task(app, publish, retry_on=BankDown) == "succeeded"
+    assert (len(seen), app.calls) == (position, ["charged", "charged"])
 
 
 @pytest.mark.parametrize("app", ["sqlite"], indirect=True)
