@@ -111,7 +111,7 @@ def test_a_place_has_found_and_tables(naming: Naming, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_explain_has_the_time_of_an_expired_lease_under_both_keys(tmp_path: Path) -> None:
-    with TransportRepository.open(tmp_path, clock=ManualClock()) as transport:
+    with TransportRepository.open(tmp_path, clock=ManualClock(1_700_000_000)) as transport:
         transport.publish("g", Event(kind="k"))
         lease = transport.claim("worker", 1)
     assert lease is not None
