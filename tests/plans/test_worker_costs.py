@@ -11,9 +11,10 @@ from tests.support import postgres
 pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
-MOST_CALLS = {"empty task": 133, "task with a row": 344}
+MOST_CALLS = {"empty task": 150, "task with a row": 354}
+"""The counts of 0.12.0, with the oldest libraries."""
 
-SLACK = 1.15
+SLACK = 1.1
 """The versions of the libraries differ, and so does the number of times that the worker's threads wake each other."""
 
 UNUSED = ("contextlib.py", "tasks/steps/", "admission.py", "private_scopes.py", "tasks/current.py")
