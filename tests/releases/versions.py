@@ -27,6 +27,7 @@ RELEASES = [
     "d556072b",  # 0.10.0
     "b5768e52",  # 0.11.0
     "d5dadc66",  # 0.12.0
+    "1671f5e2",  # 0.13.0
 ]
 """The commit of each release. All tests of this folder run for each of them."""
 
