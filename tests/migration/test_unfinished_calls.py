@@ -115,6 +115,20 @@ def test_a_downgrade_goes_on_when_the_calls_are_cancelled_and_warns_about_signal
     assert "kept signals (1)" in warning
 
 
+def test_a_cancelled_call_holds_back_a_downgrade_until_a_worker_has_run_its_undos(shop):
+    @shop.tasks.task(atomic=False)
+    def trip() -> None:
+        steps.options(undo=lambda booking: None).run("flight", lambda: None)
+        steps.sleep("nap", DAY)
+
+    shop.tasks.cancel(shop.engine, shop.run("trip"))
+    with pytest.raises(InvalidInput, match="1 with steps"):
+        shop.downgrade("downgrade_qstore")
+    shop.tasks.worker(sessionmaker(shop.engine)).drain()
+    shop.downgrade("downgrade_qstore")
+    assert not shop.has_steps()
+
+
 def test_the_option_of_the_command_overrides_a_generated_revision(shop):
     shop.run("flow", "sleep")
     revisions = shop.revisions("downgrade_qstore")
