@@ -92,10 +92,8 @@ class Log(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         fields = {name: getattr(record, name) for name in LOG_FIELDS if hasattr(record, name)}
         error = record.exc_info and record.exc_info[1]
-        if type(error) is qstore.Retry:  # only releases before 0.12.0 log its traceback
-            error = None
         text = record.getMessage()
-        if text.startswith("started worker"):  # only releases since 0.13.0 name the database
+        if text.startswith("started worker"):  # each version has a database of its own
             text = text.partition(", on ")[0]
         self._trace.add(f"log: {record.levelname} {record.name}: {text} {fields} {error!r}")
 
