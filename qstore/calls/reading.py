@@ -7,7 +7,7 @@ store. The *revision for calls* is the migration that adds the tables for calls 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from math import inf
@@ -47,6 +47,9 @@ BATCH = 500
 """The most calls that one statement reads by their ids, or that an action changes in one transaction of its own."""
 
 ALL = CallFilter()
+
+OnFound = Callable[[list[CallStatus]], object]
+"""A callback that gets the calls that a count has just read."""
 
 
 class _Located(NamedTuple):
@@ -213,7 +216,13 @@ class CallReader:
         return replace(page, calls=self._with_progress(page.calls))
 
     def count(
-        self, filter: CallFilter = ALL, cap: int | None = None, *, seconds: float = inf, to: str | None = None
+        self,
+        filter: CallFilter = ALL,
+        cap: int | None = None,
+        *,
+        seconds: float = inf,
+        to: str | None = None,
+        note: OnFound | None = None,
     ) -> CallCount:
         """Count calls, up to `cap` and for about `seconds`.
 
@@ -233,6 +242,8 @@ class CallReader:
                 if found:
                     number += len(found)
                     up_to.setdefault(scan.queue.name, found[0].id)
+                    if note is not None:
+                        note(found)
             scans = [scan for scan in scans if scan.last is not None]
             if number > most or time.monotonic() >= deadline:
                 break

@@ -1,0 +1,106 @@
+"""Computes the effects of an action. The rules mirror those by which workers act: `readiness` and `cancelling`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from qstore.calls.stored import CallId
+from qstore.discovery import StoreLocation
+from qstore.explore.activity.compensated import compensated
+from qstore.explore.activity.waiting import has_calls_revision
+from qstore.explore.effects.cascade import to_cancel_with
+from qstore.explore.effects.lookups import begun_among, calls_with_field, with_undos
+from qstore.explore.effects.report import Action, Effects
+from qstore.explore.effects.selection import Selection
+from qstore.explore.effects.waiters import Waiter, Waiters
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.task_queues import task_queues
+
+
+def effects_of(action: Action, selection: Selection, *, with_waiting: bool = False, most: int | None = None) -> Effects:
+    """Return what an action on the chosen calls would set in motion. This only reads.
+
+    `with_waiting`: whether a cancellation is `cancel_with_waiting`. `most`: the most waiting calls to read.
+    """
+    effects = Effects(action, cancels_waiting=with_waiting, is_partial=selection.is_partial)
+    if action == "retry":
+        for queue in _queues_of(selection):
+            _add_retry(effects, queue, selection)
+        ending = effects.expiring
+    else:
+        ending = selection.calls()
+    if ending:
+        waiters = Waiters(selection.places, most)
+        effects.is_partial |= waiters.is_partial
+        if action == "cancel":
+            effects.waiting = to_cancel_with(ending, waiters)
+        if with_waiting:
+            selection = selection.including(effects.waiting)
+            ending = ending.union(effects.waiting)
+        _add_released(effects, selection.places, ending, waiters)
+    if action != "retry":
+        for queue in _queues_of(selection):
+            _add_undos(effects, queue, selection)
+    return effects
+
+
+def _queues_of(selection: Selection) -> list[StoreLocation]:
+    """Return the queues of tasks in which calls are chosen, if they have the revision for calls."""
+    queues = [queue for queue in task_queues(selection.places) if selection.ids(queue.name)]
+    return [queue for queue in queues if has_calls_revision(Reader(queue))]
+
+
+def _add_retry(effects: Effects, queue: StoreLocation, selection: Selection) -> None:
+    """Add what a plain retry does to the dead calls of a queue. A delayed call only runs sooner than it would."""
+    dead = selection.dead[queue.name]
+    if not dead:
+        return
+    now = Reader(queue).now()
+    with_deadline = calls_with_field(queue, "dead_letters", dead, "expires_at")
+    late = {call.id for call in with_deadline if call.deadline is not None and now > call.deadline}
+    if late:
+        effects.expiring.update(CallId(queue.name, id) for id in late - begun_among(queue, late))
+    for id, recovery in with_undos(queue, dead, dead).items():
+        if recovery.pending_undos and recovery.is_undoing:
+            effects.running_undos[CallId(queue.name, id)] = recovery.pending_undos
+        elif recovery.restart is not None and not recovery.pending_undos:
+            effects.undone[recovery.restart] += 1
+    warning = compensated(Reader(queue), among=dead)
+    if warning is not None:
+        effects.compensated.append(warning)
+
+
+def _add_undos(effects: Effects, queue: StoreLocation, selection: Selection) -> None:
+    """Add the pending undos of the calls of a queue that are cancelled or deleted."""
+    for id, recovery in with_undos(queue, selection.ids(queue.name), selection.dead[queue.name]).items():
+        if not recovery.pending_undos:
+            continue
+        has_died_in_undos = recovery.is_dead and recovery.is_undoing
+        are_skipped = effects.action == "delete" or has_died_in_undos
+        undos = effects.skipped_undos if are_skipped else effects.running_undos
+        undos[CallId(queue.name, id)] = recovery.pending_undos
+
+
+def _add_released(effects: Effects, places: Sequence[StoreLocation], ending: set[CallId], waiters: Waiters) -> None:
+    """Add the calls that wait for calls that end without success, or for the strict calls that are then cancelled."""
+    released = [waiter for waiter in waiters.behind(ending, through=["strict"]).values() if waiter.state == "waiting"]
+    effects.cancelled = [waiter.call for waiter in released if waiter.kind == "strict"]
+    effects.failing = [waiter.call for waiter in released if waiter.kind == "workflow"]
+    lenient = [waiter for waiter in released if waiter.kind in ("after", "cleanup")]
+    held_back = _held_back(places, lenient, ending.union(effects.cancelled))
+    effects.starting = [waiter.call for waiter in lenient if waiter.call not in held_back]
+    effects.starting_later = list(held_back)
+
+
+def _held_back(places: Sequence[StoreLocation], waiters: Iterable[Waiter], ending: set[CallId]) -> set[CallId]:
+    """Return those waiters that have a pending dependency besides the calls that are `ending`."""
+    with_others = [waiter for waiter in waiters if not ending.issuperset(waiter.dependencies)]
+    others = {dependency for waiter in with_others for dependency in waiter.dependencies} - ending
+    pending = Selection(places).including(others)
+    held_back = set()
+    for waiter in with_others:
+        for queue, id in waiter.dependencies:
+            waits_for_retry = waiter.kind != "cleanup" and id in pending.dead[queue]
+            if waits_for_retry or id in pending.messages[queue]:
+                held_back.add(waiter.call)
+    return held_back

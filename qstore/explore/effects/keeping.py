@@ -1,0 +1,53 @@
+"""Decides which dead calls cannot be deleted without an effect."""
+
+from __future__ import annotations
+
+from qstore.calls.records import parse_ref
+from qstore.calls.stored import CallId
+from qstore.discovery import StoreLocation
+from qstore.explore.activity.tables import by_mount, names_of
+from qstore.explore.activity.waiting import has_calls_revision
+from qstore.explore.effects.lookups import calls_with_field, sent_in_steps, with_undos
+from qstore.explore.effects.selection import Selection
+from qstore.explore.effects.waiters import Waiters
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.task_queues import task_queues
+
+
+def needed_among(selection: Selection) -> set[CallId]:
+    """Return the chosen dead calls that have a waiter or pending undos, or that an unfinished workflow has sent.
+
+    A dead workflow counts as unfinished, because it can wait for its children after a retry.
+    """
+    waiters = Waiters(selection.places)
+    chosen = selection.calls()
+    needed = {call for call in chosen if waiters.of(call)}
+    for queues in by_mount(task_queues(selection.places)):
+        if not has_calls_revision(Reader(queues[0])):
+            continue
+        names = names_of(queues)
+        for queue in queues:
+            dead = selection.dead[queue.name]
+            for id, recovery in with_undos(queue, dead, dead).items():
+                if recovery.pending_undos:
+                    needed.add(CallId(queue.name, id))
+            needed |= _sent_by_unfinished(selection, queue, names)
+            # The message of a call that a workflow shares by its unique key can name another sender.
+            for name, ids in sent_in_steps(queue).items():
+                needed |= chosen.intersection(CallId(names.get(name, name), id) for id in ids)
+    return needed
+
+
+def _sent_by_unfinished(selection: Selection, queue: StoreLocation, names: dict[str, str]) -> set[CallId]:
+    """Return the chosen dead calls of a queue whose messages name an unfinished workflow as their sender.
+
+    `names`: the view's name of each queue of the mount, by its stored name.
+    """
+    senders = {}
+    for call in calls_with_field(queue, "dead_letters", selection.dead[queue.name], "sent_in"):
+        sender = parse_ref(call.sent_by or "")
+        if call.is_from_workflow and sender is not None:
+            name, id = sender
+            senders[CallId(queue.name, call.id)] = CallId(names.get(name, name), id)
+    unfinished = Selection(selection.places).including(senders.values()).calls()
+    return {call for call, sender in senders.items() if sender in unfinished}

@@ -1,0 +1,79 @@
+"""Reads the state, the payload and the undos of given calls of one queue, each with one statement."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from qstore.activity.pruning import SENT_RESULT, listed_calls
+from qstore.calls.steps import Checkpoint
+from qstore.calls.steps.recovery import Recovery
+from qstore.calls.steps.undos import HAS_UNDO
+from qstore.calls.stored import StoredCall
+from qstore.discovery import StoreLocation
+from qstore.explore.activity.waiting import activity_rows
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.statements import fetch
+
+MOST_LISTED = 1000
+"""The most ids that a statement lists. For more, it reads their whole range."""
+
+
+def ids_in(queue: StoreLocation, table: str, ids: Collection[int] | None = None) -> set[int]:
+    """Return the ids in the table `messages` or `dead_letters`: all, or those among `ids`."""
+    key = queue.kind.key
+    query = f"SELECT {key} FROM {{{table}}}"
+    if ids is None:
+        return {id for (id,) in fetch(Reader(queue), query, 0)[1]}
+    _, rows = fetch(Reader(queue), f"{query} WHERE {_covering(key, ids)}", 0)
+    return {id for (id,) in rows}.intersection(ids)
+
+
+def calls_with_field(queue: StoreLocation, table: str, ids: set[int], field: str) -> Iterator[StoredCall]:
+    """Yield those of these calls in `messages` or `dead_letters` whose JSON may have a field."""
+    reader = Reader(queue)
+    key = queue.kind.key
+    payload = "event" if queue.kind.has_groups else "payload_data"
+    query = f"""
+        SELECT {key}, {reader.sql.undecoded(payload)} FROM {{{table}}}
+         WHERE {_covering(key, ids)} AND {payload} LIKE :pattern"""
+    _, rows = fetch(reader, query, 0, pattern=f'%{field}"%')
+    for id, text in rows:
+        call = StoredCall.parse(queue.name, id, text) if id in ids else None
+        if call is not None:
+            yield call
+
+
+def begun_among(queue: StoreLocation, ids: set[int]) -> set[int]:
+    """Return the ids of those calls that have begun a step, a sleep or a wait."""
+    query = f"SELECT DISTINCT message_id FROM {{steps}} WHERE queue = :queue AND {_covering('message_id', ids)}"
+    return ids.intersection(id for (id,) in activity_rows(Reader(queue), query))
+
+
+def sent_in_steps(queue: StoreLocation) -> dict[str, set[int]]:
+    """Return the calls that are the results of steps in a queue. Their ids are by the stored names of their queues."""
+    query = "SELECT result FROM {steps} WHERE queue = :queue AND kind = 'step' AND result LIKE :sent"
+    return listed_calls([], activity_rows(Reader(queue), query, sent=SENT_RESULT))
+
+
+def with_undos(queue: StoreLocation, ids: set[int], dead: set[int]) -> dict[int, Recovery]:
+    """Return the state of the steps of those calls that have begun a step with an undo. `dead`: their dead letters."""
+    query = f"""
+        SELECT message_id, name, kind, substr(result, 1, {len(HAS_UNDO)}), until, kept_at FROM {{steps}}
+         WHERE queue = :queue AND kind IN ('step', 'undoable', 'cancelling')
+           AND message_id IN (
+             SELECT message_id FROM {{steps}}
+              WHERE queue = :queue AND {_covering("message_id", ids)} AND kind IN ('undoable', 'cancelling'))"""
+    checkpoints: dict[int, list[Checkpoint]] = {}
+    for id, *columns in activity_rows(Reader(queue), query):
+        if id in ids:
+            checkpoints.setdefault(id, []).append(Checkpoint(*columns))
+    return {id: Recovery(rows, is_dead=id in dead) for id, rows in checkpoints.items()}
+
+
+def _covering(column: str, ids: Collection[int]) -> str:
+    """Return a condition that holds for these ids, and can hold for others."""
+    if not ids:
+        return "1 = 0"
+    if len(ids) > MOST_LISTED:
+        return f"{column} BETWEEN {min(ids):d} AND {max(ids):d}"
+    return f"{column} IN ({', '.join(f'{id:d}' for id in ids)})"
