@@ -62,7 +62,7 @@ def test_release_and_delete_need_the_state_that_their_page_showed(mounted, empty
 
 
 def test_only_one_of_several_clicks_at_once_counts(mounted, empty_engine, create):
-    release = button(create(empty_engine), f"/message?queue={mounted.name}&id={add(mounted)}")
+    release = button(create(empty_engine), f"/confirm?action=release&queue={mounted.name}&id={add(mounted)}")
     with ThreadPoolExecutor(4) as pool:
         assert sorted(pool.map(lambda _: release().status_code, range(4))) == [303, 409, 409, 409]
 

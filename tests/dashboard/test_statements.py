@@ -36,6 +36,7 @@ ADDRESSES = [
     "calls",
     "calls?search=order_id%3D17&queue=mails",
     "call?ref=mails:2",
+    "waiting?ref=mails:2",
     "confirm?action=cancel&queue=mails",
     "tasks",
     "task?name=placed&span=14d",

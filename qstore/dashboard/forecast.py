@@ -1,0 +1,46 @@
+"""What a confirmation says about the effects of its action. `qstore.explore.effects` computes them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from qstore.explore.effects import MOST_FOR_PAGE, Action, Selection, describe_failure, effects_of
+
+_log = logging.getLogger("qstore.dashboard")
+
+
+@dataclass(frozen=True)
+class WithWaiting:
+    """What happens if a cancellation includes the waiting calls. If `is_partial`, there can be more than `count`."""
+
+    count: int
+    is_partial: bool
+    sentences: Sequence[str]
+
+
+@dataclass(frozen=True)
+class Forecast:
+    """The effects of an action in sentences, or the sentence that says why they are unknown."""
+
+    sentences: Sequence[str] = ()
+    restart: str | None = None
+    """For a retry: the most frequent first undone step."""
+    with_waiting: WithWaiting | None = None
+    """For a cancellation. None if no waiting call could be cancelled too."""
+
+
+def forecast(action: Action, select: Callable[[], Selection]) -> Forecast:
+    """Compute the effects of "cancel", "delete" or "retry" on the calls that `select` returns."""
+    try:
+        selection = select()
+        effects = effects_of(action, selection, most=MOST_FOR_PAGE)
+        with_waiting = None
+        if action == "cancel" and (effects.waiting or effects.is_partial):
+            wider = effects_of(action, selection, with_waiting=True, most=MOST_FOR_PAGE)
+            with_waiting = WithWaiting(len(effects.waiting), effects.is_partial, wider.sentences())
+        return Forecast(effects.sentences(), effects.restart, with_waiting)
+    except Exception as error:  # noqa: BLE001  no failure here may prevent the action
+        _log.debug("the effects of %s are unknown", action, exc_info=True)
+        return Forecast([describe_failure(error)])

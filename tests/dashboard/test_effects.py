@@ -1,0 +1,221 @@
+"""The confirmations say what an action sets in motion, and a page lists the calls that wait for a call."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from sqlalchemy import MetaData
+from sqlalchemy.orm import sessionmaker
+
+import qstore
+from tests.support.dashboard_calls import act
+from tests.support.dashboard_pages import browsing
+
+pytestmark = [
+    pytest.mark.exhaustive_if(empty_engine="postgresql"),
+    pytest.mark.slow,
+    pytest.mark.usefixtures("without_doctor"),
+]
+
+metadata = MetaData()
+tasks = qstore.Tasks(metadata, queues=["default", "orders"])
+
+CANCELLATIONS = [
+    "cancel&queue=default&id=1",
+    "cancel&task=pay",
+    "cancel-dead&queue=default&id=1",
+    "cancel-dead&queue=default&reason=declined",
+]
+DELETIONS = ["delete-dead&queue=default&id=1", "delete-dead&queue=default"]
+
+
+@tasks.task(name="pay", max_attempts=1)
+def pay() -> None:
+    raise LookupError("declined")
+
+
+@tasks.task(name="<x-ship>", queue="orders")
+def ship(customer: str) -> None:
+    pass
+
+
+@tasks.task
+def notify() -> None:
+    pass
+
+
+@pytest.fixture
+def engine(empty_engine):
+    metadata.create_all(empty_engine)
+    return empty_engine
+
+
+@pytest.fixture
+def order(engine):
+    """A dead payment, the shipment that waits for it, and the mail that waits for the shipment."""
+    payment = pay.send(engine)
+    shipment = ship.options(after=payment).send(engine, "ada")
+    mail = notify.options(after=shipment).send(engine)
+    work(engine)
+    return payment, shipment, mail
+
+
+def work(engine):
+    tasks.worker(sessionmaker(engine)).drain()
+
+
+def states(engine, calls):
+    return [tasks.status(engine, call).state for call in calls]
+
+
+def fail(*_, **__):
+    raise OSError("<x-disk> is broken")
+
+
+@pytest.mark.parametrize("query", CANCELLATIONS + DELETIONS)
+def test_the_first_button_starts_the_call_that_its_confirmation_names(engine, order, query):
+    with browsing(engine) as visit:
+        page = visit(f"confirm?action={query}")
+        assert "will then start: orders:1." in page.text
+        assert page.link("Back") is not None
+        assert len(page.forms) == (2 if query in CANCELLATIONS else 1)
+        visit(page.forms[0], "POST")
+    work(engine)
+    assert states(engine, order) == ["cancelled", "succeeded", "succeeded"]
+
+
+@pytest.mark.parametrize("query", CANCELLATIONS)
+def test_the_second_button_also_cancels_the_waiting_calls_but_no_later_match(engine, order, query):
+    with browsing(engine) as visit:
+        page = visit(f"confirm?action={query}")
+        assert "call and 2 waiting calls" in page.text
+        later = pay.send(engine)
+        work(engine)
+        assert "Cancelled 1 call and 2 waiting calls." in visit(page.forms[1], "POST").text
+    work(engine)
+    assert states(engine, [*order, later]) == ["cancelled", "cancelled", "cancelled", "dead"]
+
+
+def test_cancel_of_a_call_without_waiting_calls_asks_with_one_button(engine):
+    call = notify.send(engine)
+    with browsing(engine) as visit:
+        page = visit(visit(f"call?ref={call.ref}").link("Cancel"))
+        assert f"Cancel the call {call.ref}?" in page.text
+        assert "waiting" not in page.text
+        assert len(page.forms) == 1
+        assert f"Call {call.ref} queued" in visit(page.link("Back")).text
+
+
+def test_an_outdated_cancellation_cancels_no_waiting_call(engine, order):
+    payment, *waiting = order
+    with browsing(engine) as visit:
+        address = visit(f"call?ref={payment.ref}").link("Cancel")
+        page = visit(address)
+        tasks.cancel(engine, payment)
+        assert "Now its state is cancelled" in visit(page.forms[1], "POST", status=409).text
+        assert "is not queued, running or dead" in visit(address, status=404).text
+    assert states(engine, waiting) == ["queued", "queued"]
+
+
+@pytest.mark.parametrize("button", ["Cancel", "Cancel all"])
+def test_dead_letters_of_tasks_offer_cancel_and_return_to_their_list(engine, order, button):
+    with browsing(engine) as visit:
+        page = visit(visit("dead-letters").link(button))
+        assert page.link("Back").startswith("dead-letters?")
+        done = visit(page.forms[0], "POST")
+    assert "Cancelled 1 call." in done.text
+    assert "There are no dead letters" in done.text
+
+
+def test_dead_letters_of_a_plain_queue_cannot_be_cancelled(queue, tmp_path, create):
+    queue.send("text")
+    queue.dead_letter(queue.receive()[0], "no call")
+    with browsing(tmp_path) as visit:
+        assert "Cancel" not in visit("dead-letters").text
+        assert "a queue of tasks" in visit("confirm?action=cancel&queue=localqueue&id=1", status=400).text
+    assert act(create(), "cancel-dead", "localqueue", up_to=1).status_code == 400
+
+
+def test_retry_asks_first_if_the_deadline_has_passed_since_the_page_was_loaded(engine):
+    payment = pay.options(expires=3600).send(engine)
+    ship.options(after=payment).send(engine, "ada")
+    work(engine)
+    with browsing(engine) as visit:
+        [retry] = visit(f"call?ref={payment.ref}").forms
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("qstore.calls.stored.StoredCall.deadline", time.time() - 3600)
+            page = visit(retry, "POST")
+        assert f"will only expire: {payment.ref}." in page.text
+        assert "will then start: orders:1." in page.text
+        assert states(engine, [payment]) == ["dead"]
+        assert "Retried 1 call." in visit(page.forms[0], "POST").text
+
+
+@pytest.mark.parametrize("query", [*CANCELLATIONS, *DELETIONS, "redrive&queue=default", "retry&task=pay"])
+def test_the_ordinary_button_works_if_the_effects_are_unknown(engine, order, query, monkeypatch):
+    monkeypatch.setattr("qstore.dashboard.forecast.effects_of", fail)
+    with browsing(engine) as visit:
+        page = visit(f"confirm?action={query}")
+        assert "<x-disk> is broken" in page.text
+        assert "x-disk" not in page.names
+        [form] = page.forms
+        visit(form, "POST")
+    assert states(engine, order[:1]) != ["dead"]
+
+
+def test_a_reader_sees_the_waiting_calls_and_can_change_nothing(engine, order):
+    payment, _, mail = order
+    notify.options(after=payment, despite_cancelled=False).send(engine)
+    with browsing(engine, "read") as visit:
+        page = visit(visit(f"call?ref={payment.ref}").link("Calls that wait for this call"))
+        assert "2 calls" in page.text
+        assert "orders:1 queued <x-ship> Stops waiting" in page.text
+        assert "notify Is cancelled too" in page.text
+        assert "x-ship" not in page.names
+        assert "refresh.js" not in page.source
+        assert "No call waits" in visit(f"waiting?ref={mail.ref}").text
+        assert "There is no call '<x-ref>'" in visit("waiting?ref=<x-ref>", status=404).text
+        assert "Cancel" not in visit("dead-letters").text
+        visit("confirm?action=cancel&queue=default&id=1", status=403)
+        visit("act?action=cancel&queue=default&id=1&with_waiting=1", "POST", status=403)
+
+
+def test_the_page_of_a_call_reads_no_waiting_calls(engine, order, monkeypatch):
+    monkeypatch.setattr("qstore.explore.effects.Waiters.__init__", fail)
+    with browsing(engine) as visit:
+        address = visit("call?ref=default:1").link("Calls that wait for this call")
+        assert "is broken" in visit(address, status=503).text
+
+
+def test_pages_say_if_they_show_or_count_only_some_waiting_calls(engine, monkeypatch):
+    payment = pay.send(engine)
+    waiting = [notify.options(after=payment).send(engine) for _ in range(4)]
+    work(engine)
+    monkeypatch.setattr("qstore.dashboard.pages.waiters.MOST_WAITERS", 2)
+    with browsing(engine) as visit:
+        assert "4 calls. These are the first 2." in visit("waiting?ref=default:1").text
+        monkeypatch.setattr("qstore.dashboard.pages.waiters.MOST_FOR_PAGE", 3)
+        monkeypatch.setattr("qstore.dashboard.forecast.MOST_FOR_PAGE", 3)
+        listing = visit("waiting?ref=default:1")
+        assert "At least 3 calls" in listing.text
+        assert "This count is partial" in listing.text
+        page = visit("confirm?action=cancel&queue=default&id=1")
+        assert "partial" in page.text
+        assert "Cancel 1 call and all waiting calls" in page.text
+        visit(page.forms[1], "POST")
+    assert states(engine, waiting) == ["cancelled"] * 4
+
+
+@pytest.mark.parametrize(
+    ("action", "fields"),
+    [
+        ("cancel", {"id": 1, "with_waiting": 0}),
+        ("delete-dead", {"id": 1, "with_waiting": 1}),
+        ("cancel-dead", {"with_waiting": 1}),
+        ("redrive", {"up_to": 1, "ask": 1}),
+    ],
+)
+def test_a_bad_form_changes_nothing(engine, order, create, action, fields):
+    assert act(create(engine), action, "default", **fields).status_code == 400
+    assert states(engine, order) == ["dead", "queued", "queued"]
