@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from qstore.explore.effects import MOST_FOR_PAGE, Action, Selection, describe_failure, effects_of
+from qstore.explore.effects import MOST_FOR_PAGE, Action, Selection, Waiters, describe_failure, effects_of
 
 _log = logging.getLogger("qstore.dashboard")
 
@@ -35,10 +35,11 @@ def forecast(action: Action, select: Callable[[], Selection]) -> Forecast:
     """Compute the effects of "cancel", "delete" or "retry" on the calls that `select` returns."""
     try:
         selection = select()
-        effects = effects_of(action, selection, most=MOST_FOR_PAGE)
+        waiters = Waiters(selection.places, MOST_FOR_PAGE)
+        effects = effects_of(action, selection, waiters=waiters)
         with_waiting = None
         if action == "cancel" and (effects.waiting or effects.is_partial):
-            wider = effects_of(action, selection, with_waiting=True, most=MOST_FOR_PAGE)
+            wider = effects_of(action, selection, with_waiting=True, waiters=waiters)
             with_waiting = WithWaiting(len(effects.waiting), effects.is_partial, wider.sentences())
         return Forecast(effects.sentences(), effects.restart, with_waiting)
     except Exception as error:  # noqa: BLE001  no failure here may prevent the action

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from heapq import nsmallest
+
 from werkzeug.exceptions import NotFound
 
 from qstore.calls.operations import Calls
@@ -27,7 +29,7 @@ def waiting(context: RequestContext) -> str:
     # No index finds the waiters. So the page does not refresh itself, and can exceed the budget of 12 statements.
     waiters = Waiters(stores, most=MOST_FOR_PAGE)
     found = waiters.of(CallId(call.queue, call.id))
-    listed = found[:MOST_WAITERS]
+    listed = nsmallest(MOST_WAITERS, found, key=lambda waiter: waiter.call)
     statuses = {status.ref: status for status in reader.statuses([waiter.call.ref for waiter in listed])}
     return render(
         "waiting.html",
