@@ -35,6 +35,7 @@ def forecast(action: Action, select: Callable[[], Selection]) -> Forecast:
     """Compute the effects of "cancel", "delete" or "retry" on the calls that `select` returns."""
     try:
         selection = select()
+        # No index finds the waiting calls, so a confirmation can exceed the budget of 12 statements.
         waiters = Waiters(selection.places, MOST_FOR_PAGE)
         effects = effects_of(action, selection, waiters=waiters)
         with_waiting = None
