@@ -27,7 +27,7 @@ class Cancelled(NamedTuple):
 def to_cancel_with(chosen: Collection[CallId], waiters: Waiters) -> list[CallId]:
     """Return the further calls that `cancel_with_waiting` cancels."""
     found = waiters.behind(chosen, through=_CANCELLED_KINDS)
-    return [call for call, waiter in found.items() if waiter.kind in _CANCELLED_KINDS]
+    return [waiter.call for waiter in found if waiter.kind in _CANCELLED_KINDS]
 
 
 def cancel_with_waiting(calls: Calls, selection: Selection, progress: OnProgress | None = None) -> Cancelled:

@@ -17,10 +17,13 @@ from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.task_queues import task_queues
 
 
-def effects_of(action: Action, selection: Selection, *, with_waiting: bool = False, most: int | None = None) -> Effects:
+def effects_of(
+    action: Action, selection: Selection, *, with_waiting: bool = False, waiters: Waiters | None = None
+) -> Effects:
     """Return what an action on the chosen calls would set in motion. This only reads.
 
-    `with_waiting`: whether a cancellation is `cancel_with_waiting`. `most`: the most waiting calls to read.
+    `with_waiting`: whether a cancellation is `cancel_with_waiting`.
+    `waiters`: pass one to limit or to reuse what is read.
     """
     effects = Effects(action, cancels_waiting=with_waiting, is_partial=selection.is_partial)
     if action == "retry":
@@ -30,14 +33,14 @@ def effects_of(action: Action, selection: Selection, *, with_waiting: bool = Fal
     else:
         ending = selection.calls()
     if ending:
-        waiters = Waiters(selection.places, most)
-        effects.is_partial |= waiters.is_partial
+        waiters = waiters or Waiters(selection.places)
         if action == "cancel":
             effects.waiting = to_cancel_with(ending, waiters)
         if with_waiting:
             selection = selection.including(effects.waiting)
             ending = ending.union(effects.waiting)
         _add_released(effects, selection.places, ending, waiters)
+        effects.is_partial |= waiters.is_partial
     if action != "retry":
         for queue in _queues_of(selection):
             _add_undos(effects, queue, selection)
@@ -83,7 +86,7 @@ def _add_undos(effects: Effects, queue: StoreLocation, selection: Selection) -> 
 
 def _add_released(effects: Effects, places: Sequence[StoreLocation], ending: set[CallId], waiters: Waiters) -> None:
     """Add the calls that wait for calls that end without success, or for the strict calls that are then cancelled."""
-    released = [waiter for waiter in waiters.behind(ending, through=["strict"]).values() if waiter.state == "waiting"]
+    released = [waiter for waiter in waiters.behind(ending, through=["strict"]) if waiter.state == "waiting"]
     effects.cancelled = [waiter.call for waiter in released if waiter.kind == "strict"]
     effects.failing = [waiter.call for waiter in released if waiter.kind == "workflow"]
     lenient = [waiter for waiter in released if waiter.kind in ("after", "cleanup")]
@@ -95,7 +98,7 @@ def _add_released(effects: Effects, places: Sequence[StoreLocation], ending: set
 def _held_back(places: Sequence[StoreLocation], waiters: Iterable[Waiter], ending: set[CallId]) -> set[CallId]:
     """Return those waiters that have a pending dependency besides the calls that are `ending`."""
     with_others = [waiter for waiter in waiters if not ending.issuperset(waiter.dependencies)]
-    others = {dependency for waiter in with_others for dependency in waiter.dependencies} - ending
+    others = {dependency for waiter in with_others for dependency in waiter.dependencies}.difference(ending)
     pending = Selection(places).including(others)
     held_back = set()
     for waiter in with_others:

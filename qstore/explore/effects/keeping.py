@@ -19,8 +19,8 @@ def needed_among(selection: Selection) -> set[CallId]:
 
     A dead workflow counts as unfinished, because it can wait for its children after a retry.
     """
-    waiters = Waiters(selection.places)
     chosen = selection.calls()
+    waiters = Waiters(selection.places)
     needed = {call for call in chosen if waiters.of(call)}
     for queues in by_mount(task_queues(selection.places)):
         if not has_calls_revision(Reader(queues[0])):

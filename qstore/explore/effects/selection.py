@@ -114,7 +114,7 @@ class Selection:
                 selection.dead[queue.name] = ids_in(queue, "dead_letters", ids)
         return selection
 
-    def including(self, calls: Iterable[CallId]) -> Selection:
+    def including(self, calls: Iterable[tuple[str, int]]) -> Selection:
         """Return a selection that also has those of these calls that are queued, running or dead."""
         further = Selection(self.places)
         for queue, id in calls:
