@@ -131,7 +131,7 @@ def test_dead_letters_are_changed_in_batches(
             raise StoreBusy("locked")
         return change(self, ids)
 
-    monkeypatch.setattr("qstore.cli.dead_letters.BATCH", 2)
+    monkeypatch.setattr("qstore.cli.dead_letter_changes.BATCH", 2)
     monkeypatch.setattr(LocalQueueRepository, method, record)
     command = "dead-letters", place, option, "--yes", "--store", "localqueue"
     assert run(*command, "-n", 3).startswith("localqueue: 3 ")
