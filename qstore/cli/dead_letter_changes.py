@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -9,6 +10,7 @@ from typing import Literal
 import typer
 
 from qstore import View
+from qstore.calls.stored import CallId
 from qstore.calls.stores import in_batches
 from qstore.cli.effects import warn_of_effects
 from qstore.cli.input import confirm
@@ -19,7 +21,7 @@ from qstore.discovery import StoreLocation
 from qstore.discovery.search import display_target
 from qstore.explore.browse.dead_letters import BATCH, DeadLetters
 from qstore.explore.deletions import Deleter
-from qstore.explore.effects import Selection, needed_among
+from qstore.explore.effects import Selection, first_refs, needed_among
 from qstore.explore.rows.task_queues import task_queues
 
 Chosen = Sequence[tuple[StoreLocation, DeadLetters]]
@@ -47,7 +49,9 @@ class Changing:
 
     def delete(self, *, asks: bool, is_filtered: bool) -> None:
         """Delete the dead letters."""
-        warn_of_effects("delete", lambda: self._selection(self.most))
+        effects = warn_of_effects("delete", lambda: self._selection(self.most))
+        if effects is not None and effects.sentences():
+            echo("--keep-awaited would delete only the dead calls that have no such effect.", err=True)
         if asks:
             self._confirm_all(is_filtered=is_filtered)
         self._change_each_queue("deleted")
@@ -56,18 +60,18 @@ class Changing:
         """Delete the dead letters in the queues of tasks whose deletion has no effect on any call."""
         queues = self._task_queues()
         matches = self._selection(None)
-        unneeded = _unneeded(matches)
-        kept = {queue.name: len(matches.dead[queue.name] - unneeded[queue.name]) for queue in queues}
-        to_delete = {queue.name: sorted(unneeded[queue.name])[: self.most] for queue in queues}
+        needed = needed_among(matches)
+        kept = Counter(call.queue for call in needed)
+        to_delete = {queue.name: _without(needed, queue, matches.dead[queue.name])[: self.most] for queue in queues}
         counts = {name: len(ids) for name, ids in to_delete.items()}
-        if any(kept.values()):
-            found = f"{counted(sum(kept.values()), 'dead call')}{per_queue(kept)}"
-            echo(f"Keeping {found}, for waiting calls, unfinished workflows or pending undos.", err=True)
+        if needed:
+            reasons = "for waiting calls, unfinished workflows or pending undos"
+            echo(f"Keeping {counted(len(needed), 'dead call')} {reasons}: {first_refs(needed)}.", err=True)
         if asks and any(counts.values()):
             self._confirm(counted(sum(counts.values()), "dead letter"), counts)
-            unneeded = _unneeded(matches)  # a call can have begun to wait while the operator was asked
+            needed = needed_among(matches)  # a call can have begun to wait while the operator was asked
         for queue in queues:
-            ids = [id for id in to_delete[queue.name] if id in unneeded[queue.name]]
+            ids = _without(needed, queue, to_delete[queue.name])
             kept_now = kept[queue.name] + counts[queue.name] - len(ids)
             count = self._change(queue, in_batches(ids, BATCH), "deleted")
             if self.json:
@@ -144,9 +148,6 @@ def exit_if_missing(count: int) -> None:
         raise typer.Exit(1)
 
 
-def _unneeded(matches: Selection) -> dict[str, set[int]]:
-    """Return the ids of the dead letters that can be deleted without an effect, by queue."""
-    unneeded = {queue: set(ids) for queue, ids in matches.dead.items()}
-    for queue, id in needed_among(matches):
-        unneeded[queue].remove(id)
-    return unneeded
+def _without(needed: set[CallId], queue: StoreLocation, ids: Iterable[int]) -> list[int]:
+    """Return the ids of a queue that are not those of `needed` calls, the lowest first."""
+    return sorted(id for id in ids if (queue.name, id) not in needed)

@@ -11,15 +11,18 @@ from qstore.explore.effects import Action, Effects, Selection, describe_failure,
 RULE = 'The command first says on stderr what that sets in motion: see "Give up a call" in the guide "Retries".'
 """A sentence for the help of the commands."""
 
+_AFTERWARDS = "After this command, you can only cancel them by their own refs, until a worker starts them."
 
-def warn_of_effects(action: Action, choose: Callable[[], Selection]) -> None:
-    """Print the effects of an action on the calls that `choose` returns. An error does not stop the command."""
+
+def warn_of_effects(action: Action, choose: Callable[[], Selection]) -> Effects | None:
+    """Print and return the effects of an action on the calls that `choose` returns. An error is only printed."""
     try:
         effects = effects_of(action, choose())
     except Exception as error:  # noqa: BLE001  # such as a missing privilege, which the action itself may not need
         echo(describe_failure(error), err=True)
-    else:
-        print_effects(effects)
+        return None
+    print_effects(effects)
+    return effects
 
 
 def print_effects(effects: Effects) -> None:
@@ -27,6 +30,8 @@ def print_effects(effects: Effects) -> None:
     for sentence in effects.sentences():
         echo(sentence, err=True)
     if effects.waiting and not effects.cancels_waiting:
-        echo(f"To cancel {counted(len(effects.waiting), 'waiting call')} too, add --with-waiting.", err=True)
+        echo(
+            f"--with-waiting would cancel {counted(len(effects.waiting), 'waiting call')} too. {_AFTERWARDS}", err=True
+        )
     elif effects.action != "cancel" and effects.releases_calls:
-        echo("To end these calls together with their waiting calls, use qstore cancel --with-waiting.", err=True)
+        echo(f"`qstore cancel --with-waiting` would end the waiting calls too. {_AFTERWARDS}", err=True)

@@ -216,7 +216,7 @@ def test_a_waiter_with_another_dependency_is_announced_apart(app):
     warning = shop.command("cancel {payment.ref}").stderr
     later = f"{shop.calls['both'].ref}, {shop.calls['cycle 2'].ref}"
     assert f"2 waiting calls with after= will start once no other dependency is left: {later}." in warning
-    assert "To cancel 9 waiting calls too, add --with-waiting." in warning
+    assert "--with-waiting would cancel 9 waiting calls too." in warning
 
 
 @only_sqlite
@@ -333,7 +333,7 @@ def test_keep_awaited_starts_no_call_and_loses_no_undo(app):
     done = shop.command("dead-letters --delete --keep-awaited --older-than 1m", answer="y\n")
     shop.settle()
 
-    assert "Keeping 5 dead calls (1 in default, 4 in orders)" in done.stderr
+    assert "Keeping 5 dead calls for" in done.stderr
     assert "Delete 2 dead letters in" in done.stderr
     assert "orders: 2 deleted, 4 kept" in done.stdout
     assert shop.states() == before | dict.fromkeys(shop.refs("old 1", "old 2"))

@@ -6,7 +6,7 @@ All `CallId`s in this package have the name under which the view shows their que
 from qstore.explore.effects.cascade import Cancelled, cancel_with_waiting
 from qstore.explore.effects.computing import effects_of
 from qstore.explore.effects.keeping import needed_among
-from qstore.explore.effects.report import Action, Effects, describe_failure
+from qstore.explore.effects.report import Action, Effects, describe_failure, first_refs
 from qstore.explore.effects.selection import Selection
 from qstore.explore.effects.waiters import MOST_FOR_PAGE, Waiter, Waiters
 
@@ -21,5 +21,6 @@ __all__ = [
     "cancel_with_waiting",
     "describe_failure",
     "effects_of",
+    "first_refs",
     "needed_among",
 ]

@@ -108,12 +108,17 @@ def describe_failure(error: Exception) -> str:
     return f"Could not find out what this sets in motion: {hide_passwords(in_one_line(error))}"
 
 
-def _about(calls: Collection[CallId], noun: str, predicate: str) -> str:
-    """Return a sentence with the number of calls, and their first refs."""
+def first_refs(calls: Collection[CallId]) -> str:
+    """Return the refs of the first calls, and the number of the others."""
     refs = ", ".join(call.ref for call in nsmallest(MOST_REFS, calls))
     if len(calls) > MOST_REFS:
         refs += f" and {len(calls) - MOST_REFS:,} more"
-    return f"{counted(len(calls), noun)} {predicate}: {refs}."
+    return refs
+
+
+def _about(calls: Collection[CallId], noun: str, predicate: str) -> str:
+    """Return a sentence with the number of calls, and their first refs."""
+    return f"{counted(len(calls), noun)} {predicate}: {first_refs(calls)}."
 
 
 def _named_undos(undos: dict[CallId, list[str]]) -> str:

@@ -13,6 +13,7 @@ from qstore.explore.explain.explanation import Explanation
 from qstore.explore.rows.calls import is_call
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rules.cycles import ADVICE, describe_cycle, some_refs
+from qstore.explore.rules.messages import HELD_BACK_ADVICE
 
 MOST_LISTED = 20
 """The most refs in `blocked_by`."""
@@ -82,4 +83,4 @@ def _describe_dead_chain(chain: list[str], ref: str) -> str:
     """Say that the last call of a chain of dependencies is dead, and holds back the call `ref`."""
     *between, dead = chain
     through = f" through {some_refs(between)}" if between else ""
-    return f"The call {dead} is dead, and holds back {ref}{through}: retry or cancel the dead call."
+    return f"The call {dead} is dead, and holds back {ref}{through}: {HELD_BACK_ADVICE}."
