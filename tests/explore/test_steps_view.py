@@ -17,7 +17,11 @@ from sqlalchemy.orm import sessionmaker
 
 import qstore
 from qstore import steps
+from qstore.calls.places import MountedTables
+from qstore.explore.rows.steps import view_sql
 from tests.support.conditions import wait_until
+from tests.support.databases import empty_database, for_worker
+from tests.support.marks import MYSQL, POSTGRESQL
 
 pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(empty_engine="sqlite")]
 
@@ -141,6 +145,78 @@ def test_a_failed_step_without_options_has_a_row_until_it_succeeds(empty_engine)
     for ref in (first, waiting):
         tasks.retry(empty_engine, ref)
     assert [ref for ref, *_ in failed_steps()] == [second, undone]
+
+
+@pytest.fixture(params=["sqlite", POSTGRESQL, MYSQL])
+def two_mounts(request, tmp_path):
+    """An engine, and the expected steps by their task. In both mounts, the queues and the ids of calls are the same."""
+
+    def trip(way: str) -> None:
+        if way != "fails first":
+            steps.options(undo=lambda _: None).run("flight", str, way)
+        if way == "sleeps":
+            steps.sleep("a day", 86_400)
+        steps.run("hotel", fail)
+
+    with empty_database(request.param, tmp_path / "host.sqlite") as database:
+        engine = for_worker(database)
+        expected = {}
+        for prefix, ways in {"a_": ("sleeps", "is undone"), "b_": ("is undone", "sleeps")}.items():
+            metadata = MetaData()
+            tasks = qstore.Tasks(metadata, prefix=prefix, ordered_queues=["orders"])
+            task = tasks.task(trip, name=f"{prefix}trip", atomic=False, max_attempts=1)
+            metadata.create_all(engine)
+            calls = []
+            for way in (*ways, "fails first"):
+                calls.append(task.send(engine, way))
+                calls.append(task.options(queue="orders", group=way).send(engine, way))
+            calls.sort(key=lambda call: call.ref)
+            tasks.worker(sessionmaker(engine)).drain()
+            expected[f"{prefix}trip"] = [step for call in calls for step in tasks.steps(engine, call.ref)]
+        yield engine, expected
+
+
+def test_the_sql_view_has_the_steps_of_two_mounts(two_mounts):
+    engine, expected = two_mounts
+    with qstore.open_view(engine) as view, view.engine.connect() as connection:
+        frame = view.steps(library="polars").sort("ref", "started_at")
+        rows = connection.execute(text("SELECT * FROM qstore_steps_view")).all()
+    rows.sort(key=lambda row: (row.ref, row.started_at))
+    same_type = ["ref", "task", "queue", "call_state", "name", "kind", "duration", "result", "error", "undo"]
+    assert [tuple(getattr(row, name) for name in same_type) for row in rows] == frame.select(same_type).rows()
+    assert len({row.queue for row in rows}) == 4
+    assert {row.undo for row in rows} == {None, "pending", "done"}
+    assert sum(row.error == "ValueError: no room" for row in rows) == 8
+    for task, of_task in expected.items():
+        found = [(row.name, row.kind, row.undo) for row in rows if row.task == task and row.error is None]
+        assert found == [(step.name, step.kind, step.undo) for step in of_task if step.error is None]
+
+
+@pytest.mark.parametrize("two_mounts", [MYSQL], indirect=True)
+def test_a_query_with_a_limit_returns_so_many_rows_of_the_view(two_mounts):
+    engine, _ = two_mounts
+    with qstore.open_view(engine) as view, engine.connect() as connection:
+        places = [place for place in view.places if place.kind.is_queue]
+        queues = [MountedTables(place.name, place.store, place.naming, place.mount) for place in places]
+        every_row = connection.exec_driver_sql(view_sql(queues, engine.dialect)).all()
+        for limit in (0, 1, len(every_row) - 1, len(every_row) + 1):
+            rows = connection.exec_driver_sql(view_sql(queues, engine.dialect, limit)).all()
+            assert len(set(rows)) == len(rows) == min(limit, len(every_row))
+            assert set(rows) <= set(every_row)
+
+
+def test_a_further_queue_adds_little_to_the_sql_view(empty_engine):
+    def size_with(queues):
+        metadata = MetaData()
+        qstore.Tasks(metadata, queues=queues, ordered_queues=["orders"])
+        metadata.create_all(empty_engine)
+        with qstore.open_view(empty_engine) as view:
+            return len(view.definitions()["qstore_steps_view"])
+
+    of_two_queues = size_with(["default"])
+    of_three_queues = size_with(["default", "mails"])
+    assert 0 < of_three_queues - of_two_queues < 6_000
+    assert of_three_queues < 50_000
 
 
 def test_polars_reads_each_sql_view_as_the_manual_says(tasks, empty_engine):
