@@ -180,7 +180,7 @@ def test_the_sql_view_has_the_steps_of_two_mounts(two_mounts):
     engine, expected = two_mounts
     with qstore.open_view(engine) as view, view.engine.connect() as connection:
         frame = view.steps(library="polars").sort("ref", "started_at")
-        rows = connection.execute(text("SELECT * FROM qstore_steps_view")).all()
+        rows = list(connection.execute(text("SELECT * FROM qstore_steps_view")))
     rows.sort(key=lambda row: (row.ref, row.started_at))
     same_type = ["ref", "task", "queue", "call_state", "name", "kind", "duration", "result", "error", "undo"]
     assert [tuple(getattr(row, name) for name in same_type) for row in rows] == frame.select(same_type).rows()
