@@ -1,24 +1,63 @@
-"""Runs the queries to which the definitions of SQL views were added.
+"""Adds the definitions of the SQL views to the queries that name them, in a WITH clause, and runs these queries.
 
-Such a query can have hundreds of thousands of characters. So PostgreSQL must not compile it, and an error must not
-show it.
+Such a query can have tens of thousands of characters. So PostgreSQL must not compile it, and an error must not show it.
 """
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Engine, event
+from sqlalchemy import Connection, Engine, event
 from sqlalchemy.engine import ExceptionContext, ExecutionContext
 
 from qstore.backends.backend import backend_of
+from qstore.formats.naming import MYSQL
+
+Queries = dict[str, Callable[[Connection, int | None], str]]
+"""For the name of each view, a function that returns its query for the stores as they are now.
+
+With a number, the query has only that many rows.
+"""
+
+_NAME = re.compile(r"\bqstore_[a-z_]+_view\b", re.IGNORECASE)
+_DEFINED = re.compile(r"\b(qstore_[a-z_]+_view)[\"`]?\s+AS\s*\(", re.IGNORECASE)
+_START = re.compile(
+    r"(?:\s|--[^\n]*|/\*.*?\*/)*+(?:(?P<with>WITH(?:\s+RECURSIVE)?)\b|(?=(?:SELECT|VALUES|TABLE)\b|\())",
+    re.IGNORECASE | re.DOTALL,
+)
+
+_WORD = r"(?:\w+|`\w+`)"
+_COLUMN = rf"(?:{_WORD}\.)?(?:\*|{_WORD}(?:\s+AS\s+{_WORD})?)"
+_FIRST_ROWS = re.compile(
+    rf"SELECT\s+{_COLUMN}(?:\s*,\s*{_COLUMN})*\s+FROM\s+{_WORD}(?:\s+(?:AS\s+)?{_WORD})?"
+    r"\s+LIMIT\s+(?:(?P<number>\d{1,18})|%\((?P<name>\w+)\)s|%s|\?)[\s;]*",
+    re.IGNORECASE,
+)
+"""Matches a query for some columns of any rows of one view."""
+
+_defined: WeakKeyDictionary[Engine, Queries] = WeakKeyDictionary()
 
 _as_written: WeakKeyDictionary[ExecutionContext, str] = WeakKeyDictionary()
 
 
-def listen(engine: Engine) -> None:
-    """Prepare an engine for expanded queries. Its other statements run as before."""
+def define(engine: Engine, queries: Queries) -> None:
+    """Let the queries of an engine use these views, in place of those that it had before."""
+    if engine not in _defined:
+        _defined[engine] = {}
+        # The listener holds the views, because the result of `engine.execution_options` shares only the listeners.
+        event.listen(engine, "before_cursor_execute", partial(_with_definitions, _defined[engine]), retval=True)
+        _listen_to_dialect(engine)
+    defined = _defined[engine]
+    defined.update(queries)  # without `clear`, because another thread can be running a query
+    for name in defined.keys() - queries.keys():
+        del defined[name]
+
+
+def _listen_to_dialect(engine: Engine) -> None:
     if event.contains(engine.dialect, "handle_error", _show_as_written):  # engines can share a dialect
         return
     event.listen(engine.dialect, "handle_error", _show_as_written)
@@ -27,9 +66,45 @@ def listen(engine: Engine) -> None:
         event.listen(engine.dialect, "do_execute_no_params", _execute_without_parameters)
 
 
-def note(context: ExecutionContext, as_written: str) -> None:
-    """Note that the statement of an execution is expanded, and what its text was before."""
-    _as_written[context] = as_written
+def _with_definitions(
+    queries: Queries,
+    connection: Connection,
+    _cursor: Any,
+    statement: str,
+    parameters: Any,
+    context: ExecutionContext,
+    _many: bool,
+) -> tuple[str, Any]:
+    named = {name.lower() for name in _NAME.findall(statement)}
+    start = _START.match(statement) if named else None
+    if start is None:
+        return statement, parameters
+    named -= {name.lower() for name in _DEFINED.findall(statement)}
+    before = statement[: start.end()]
+    after = statement[start.end() :]
+    limit = None
+    if connection.dialect.name in MYSQL:  # it computes a whole UNION, unless that has a limit of its own
+        limit = _limit_of_plain_query(after, parameters)
+    clauses = ", ".join(
+        f"{name} AS ({query(connection, limit)})" for name, query in queries.copy().items() if name in named
+    )
+    if not clauses:
+        return statement, parameters
+    _as_written[context] = statement
+    # PostgreSQL quotes the line of an error. With the line break, that line has nothing of the definitions.
+    return f"{before} {clauses},\n{after}" if start["with"] else f"{before}WITH {clauses}\n{after}", parameters
+
+
+def _limit_of_plain_query(query: str, parameters: Any) -> int | None:
+    """Return n if a query is `SELECT columns FROM view LIMIT n`, for which any n rows of the view are right."""
+    match = _FIRST_ROWS.fullmatch(query)
+    if match is None:
+        return None
+    if match["number"]:
+        return int(match["number"])
+    by_name = parameters if isinstance(parameters, Mapping) else dict(enumerate(parameters))
+    limit = by_name.get(match["name"] or 0)
+    return limit if type(limit) is int and limit >= 0 else None
 
 
 def _show_as_written(failure: ExceptionContext) -> None:

@@ -11,7 +11,9 @@ from dataclasses import replace
 from qstore.formats.format import DEAD_LETTERS, Schema
 from qstore.formats.naming import MYSQL
 
-EXACT = "CHARACTER SET utf8mb4 /*!80017 COLLATE utf8mb4_0900_bin */ /*M!100201 COLLATE utf8mb4_nopad_bin */"
+BY_BYTES = "/*!80017 COLLATE utf8mb4_0900_bin */ /*M!100201 COLLATE utf8mb4_nopad_bin */"
+
+EXACT = f"CHARACTER SET utf8mb4 {BY_BYTES}"
 """Compares texts by their bytes. `utf8mb4_bin` would ignore spaces at the end. Each server reads only its comment."""
 
 OPTIONS = f"ENGINE = InnoDB ROW_FORMAT = DYNAMIC {EXACT}"

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from qstore.formats.mysql import EXACT
-
-_BY_BYTES = EXACT.removeprefix("CHARACTER SET utf8mb4 ")
+from qstore.formats.mysql import BY_BYTES
 
 _VALID_STRING = r'"(?:[^"\\]++|\\["\\/bfnrtu])*+"'
 _FAULTS = rf'(?-i){_VALID_STRING}(*SKIP)(*FAIL)|"|[-+.](?![0-9])|[0-9][eE](?![-+0-9])'
@@ -13,7 +11,7 @@ _FAULTS = rf'(?-i){_VALID_STRING}(*SKIP)(*FAIL)|"|[-+.](?![0-9])|[0-9][eE](?![-+
 
 def exact(text: str) -> str:
     """Return SQL for a text, or for UTF-8, as a text that is compared by its bytes."""
-    return f"CONVERT({text} USING utf8mb4) {_BY_BYTES}"
+    return f"CONVERT({text} USING utf8mb4) {BY_BYTES}"
 
 
 def document(text: str) -> str:

@@ -9,6 +9,7 @@ from typing_extensions import override
 from qstore.backends.database.dialect import TimesAsParameters
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import MYSQL_MILLISECONDS, MYSQL_NOW
+from qstore.formats.mysql import BY_BYTES
 
 
 class MySQLDialect(TimesAsParameters):
@@ -92,6 +93,13 @@ class MySQLDialect(TimesAsParameters):
     @override
     def values(self, rows: Iterable[str]) -> str:
         return " UNION ALL ".join(f"SELECT {row}" for row in rows)
+
+    @override
+    def null_of(self, type: str) -> str:
+        # A text would get the collation of the connection, which can conflict with that of a joined table.
+        if type == self.text_type:
+            return f"CAST(NULL AS CHAR CHARACTER SET utf8mb4) {BY_BYTES}"
+        return super().null_of(type)
 
     @override
     def concat(self, *texts: str) -> str:

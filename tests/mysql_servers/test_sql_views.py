@@ -1,0 +1,157 @@
+"""Each client can filter and join the SQL views, and a look at the first rows is cheap."""
+
+import pytest
+from sqlalchemy import MetaData, NullPool, column, create_engine, select, table, text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import sessionmaker
+
+import qstore
+from qstore import steps
+from tests.support import mysql
+from tests.support.cli_runner import run
+from tests.support.clients import run_in_client
+from tests.support.filled_stores import shown
+
+pytestmark = [pytest.mark.mysql, pytest.mark.slow]
+
+CLIENTS = (
+    "utf8mb4 COLLATE utf8mb4_unicode_ci",
+    "utf8mb4 COLLATE utf8mb4_general_ci",
+    "utf8mb4 COLLATE utf8mb4_bin",
+    "latin1",
+)
+
+AS_WRITTEN = {"no_parameters": True}
+
+
+def add_tasks(engine, prefix, count=1):
+    """Create a mount with `count` rows in most views."""
+    metadata = MetaData()
+    tasks = qstore.Tasks(metadata, queues=["default", "mails"], ordered_queues=["orders"], prefix=prefix)
+
+    @tasks.task(name="trip", atomic=False)
+    def trip() -> None:
+        steps.run("flight", str)
+        steps.sleep("a day", 86_400)
+
+    @tasks.task(name="fail", max_attempts=1)
+    def fail() -> None:
+        raise ValueError("no address")
+
+    metadata.create_all(engine)
+    for task in (trip, fail, fail.options(queue="orders", group="ada")):
+        task.send_many(engine, [{}] * count)
+    tasks.worker(sessionmaker(engine)).drain()
+    for number in range(count):
+        fail.send(engine)
+        fail.options(queue="orders", group=str(number)).send(engine)
+    fail.schedule(engine, "weekly", cron="0 9 * * 1")
+    tasks.repository(engine, "mails").pause("deployment")
+
+
+def add_plain_stores(engine):
+    metadata = MetaData()
+    stores = qstore.mount(metadata, stores=["transport", "localqueue", "localkv"])
+    metadata.create_all(engine)
+    stores.localqueue(engine).send("text")
+    stores.transport(engine).publish("ada", qstore.Event(kind="placed"))
+    stores.localkv(engine).put("page", b"text")
+
+
+@pytest.fixture(scope="module", params=[(), ("qstore_",), ("shop_", "blog_")], ids=["plain", "tasks", "two mounts"])
+def engine(request):
+    """An engine on a database with stored views, and with a table that has other collations."""
+    with mysql.temporary(mysql.empty_database()) as url:
+        engine = create_engine(url, poolclass=NullPool, isolation_level="READ COMMITTED")
+        for prefix in request.param:
+            add_tasks(engine, prefix)
+        if not request.param:
+            add_plain_stores(engine)
+        run_in_client(url, run("views", shown(url)))
+        own = "id int PRIMARY KEY, a varchar(9) COLLATE utf8mb4_unicode_520_ci, b varchar(9) CHARACTER SET latin1"
+        mysql.rows(url, f"CREATE TABLE labels ({own})")
+        mysql.rows(url, "INSERT INTO labels VALUES (1, 'ready', 'ready')")
+        yield engine
+
+
+def text_columns(engine):
+    query = """
+        SELECT table_name, column_name FROM information_schema.columns
+         WHERE table_schema = database() AND table_name LIKE 'qstore%view' AND collation_name IS NOT NULL"""
+    by_view: dict[str, list[str]] = {}
+    for view, name in mysql.rows(engine.url, query):
+        by_view.setdefault(view, []).append(name)
+    return by_view
+
+
+def refused_queries(connection, by_view):
+    refused = []
+    for view, names in by_view.items():
+        for comparison in ("= 'ready'", "LIKE '%é%'", "IN ('a', 'é')", "= labels.a", "= labels.b", "= q.state"):
+            condition = " OR ".join(f"v.`{name}` {comparison}" for name in names)
+            query = f"SELECT count(*) FROM {view} AS v, labels, qstore_queue_view AS q WHERE {condition}"
+            try:
+                connection.exec_driver_sql(query, execution_options=AS_WRITTEN)
+            except DBAPIError as error:
+                refused.append((view, comparison, str(error.orig)))
+    return refused
+
+
+@pytest.mark.exhaustive_if(client=list(CLIENTS[1:]))
+@pytest.mark.parametrize("client", CLIENTS)
+def test_each_text_column_of_a_stored_view_can_be_filtered_and_joined(engine, client):
+    with engine.connect() as connection:
+        connection.exec_driver_sql(f"SET NAMES {client}")
+        assert refused_queries(connection, text_columns(engine)) == []
+
+
+def test_each_text_column_on_the_engine_of_a_view_can_be_filtered_and_joined(engine):
+    with qstore.open_view(engine.execution_options()) as view, view.engine.connect() as connection:
+        connection.exec_driver_sql(f"SET NAMES {CLIENTS[0]}")
+        assert refused_queries(connection, text_columns(engine)) == []
+
+
+@pytest.mark.parametrize("view", ["qstore_queue_view", "qstore_messages_view", "qstore_groups_view"])
+def test_a_state_matches_in_any_case_if_the_client_ignores_case(engine, view):
+    with engine.connect() as connection:
+        connection.exec_driver_sql(f"SET NAMES {CLIENTS[0]}")
+        ready = connection.scalars(text(f"SELECT state FROM {view}")).all().count("ready")
+        assert ready > 0
+        for condition in ("state = 'Ready'", "state = 'READY' COLLATE utf8mb4_general_ci", "state = labels.a"):
+            assert connection.scalar(text(f"SELECT count(*) FROM {view}, labels WHERE {condition}")) == ready
+
+
+def rows_read(connection):
+    return sum(int(value) for _, value in connection.execute(text("SHOW SESSION STATUS LIKE 'Handler_read%'")))
+
+
+def cost_of(connection, query):
+    before = rows_read(connection)
+    assert len(connection.execute(query).all()) == 2
+    return rows_read(connection) - before
+
+
+def test_the_cost_of_the_first_rows_does_not_grow_with_the_view():
+    count = 150
+    names = [f"qstore_{kind}_view" for kind in ("calls", "steps", "queue", "messages", "dead_queue", "attempts")]
+    queries = [text(f"SELECT * FROM {name} LIMIT 2") for name in names]
+    queries.append(select(table("qstore_calls_view", column("ref"), column("group"))).limit(2))
+    costs = []
+    for size in (2, count):
+        with mysql.temporary(mysql.empty_database()) as url:
+            engine = create_engine(url, poolclass=NullPool, isolation_level="READ COMMITTED")
+            add_tasks(engine, "qstore_", size)
+            with qstore.open_view(engine) as view, view.engine.connect() as connection:
+                costs.append({str(query): cost_of(connection, query) for query in queries})
+    few, many = costs
+    growth = {query: many[query] - few[query] for query in many}
+    assert {query: rows for query, rows in growth.items() if rows >= count} == {}
+
+
+def test_only_a_plain_query_reads_the_first_rows(engine):
+    with qstore.open_view(engine.execution_options()) as view, view.engine.connect() as connection:
+        states = connection.scalars(text("SELECT state FROM qstore_queue_view")).all()
+        assert connection.scalar(text("SELECT count(*) FROM qstore_queue_view LIMIT 1")) == len(states)
+        assert connection.scalar(text("SELECT state FROM qstore_queue_view ORDER BY 1 DESC LIMIT 1")) == max(states)
+        distinct = connection.scalars(text("SELECT DISTINCT state FROM qstore_queue_view LIMIT 2"))
+        assert set(distinct) == set(states)
