@@ -1,16 +1,18 @@
-"""Scripts that store the SQL views in a database for other clients, and the check for views that have lost a table.
+"""Scripts that store the SQL views in a database for other clients, and the checks for outdated views.
 
 qstore itself never reads a stored view. Each script is plain SQL, which the database's own client can run.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from sqlalchemy import Connection, inspect, text
 from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.database.errors import BUSY_TIMEOUT, is_missing_table, mysql_code
+from qstore.discovery import StoreLocation
 from qstore.explore.sql_views import NAMES
 from qstore.formats.naming import MYSQL
 
@@ -18,14 +20,44 @@ _HEADER = """\
 -- The SQL views of qstore. Before you remove a queue or downgrade a store, run the script of `qstore views --drop`.
 -- After you have added a queue or upgraded a store, print this script again, and run it."""
 
+_ABOUT_JIT = (
+    "-- Compiling a query of these views can take far longer than running it: ALTER ROLE your_reader SET jit = off"
+)
+
 _HEADER_OF_DROP = "-- Removes the SQL views of qstore. The stores stay as they are."
+
+_ROWS = {
+    "qstore_messages_view": "a message of a transport or an ordered queue",
+    "qstore_groups_view": "a group of a transport or an ordered queue",
+    "qstore_queue_view": "a message of a localqueue or an unordered queue",
+    "qstore_dead_messages_view": "a dead letter of a transport or an ordered queue",
+    "qstore_dead_queue_view": "a dead letter of a localqueue or an unordered queue",
+    "qstore_keys_view": "a key of a localkv, which can have expired",
+    "qstore_attempts_view": "a recorded attempt to handle a message or to run a call",
+    "qstore_totals_view": "the counts and durations of one task or kind of message in one queue and minute",
+    "qstore_workers_view": "a worker that runs or has run recently",
+    "qstore_pauses_view": "a paused queue",
+    "qstore_calls_view": "a call of a task that is queued, running or dead, or whose end is still recorded",
+    "qstore_steps_view": "a step, sleep or wait of an unfinished or dead call",
+    "qstore_schedules_view": "a schedule that was made at run time",
+}
+"""What one row of each view is."""
 
 _STORED_COLUMNS = text("""
     SELECT attname, CASE WHEN attcollation <> 0 THEN CAST(CAST(attcollation AS regcollation) AS text) END
     FROM pg_attribute WHERE attrelid = to_regclass(:view) ORDER BY attnum
 """)
 
+_RUN_AS_INVOKER = text("""
+    SELECT table_name FROM information_schema.views
+     WHERE table_schema = coalesce(:schema, database()) AND security_type = 'INVOKER'
+""")
+
+_RESTORE_OPTIONS = "DO $$ BEGIN EXECUTE current_setting('qstore.view_options'); END $$"
+
 _MYSQL_INVALID_VIEW = 1356
+
+_MYSQL_DENIED = 1142
 
 _AS_WRITTEN = {"no_parameters": True}
 """The execution options with which a driver leaves the percent signs of a statement alone."""
@@ -35,14 +67,12 @@ def create_script(connection: Connection, definitions: Mapping[str, str], schema
     """Return a script that stores these views, and removes qstore's other views, whose stores are gone."""
     statements = [_drop(connection, name, schema) for name in NAMES if name not in definitions]
     for name, query in definitions.items():
-        view = _qualified(connection, name, schema)
-        if connection.dialect.name == "sqlite":  # it cannot replace a view, but has no grants, and keeps dependents
-            statements += [_drop(connection, name, schema), f"CREATE VIEW {view} AS {query}"]
-        elif connection.dialect.name in MYSQL:
-            statements.append(f"CREATE OR REPLACE VIEW {view} AS {query}")
-        else:
-            statements += _replace_on_postgresql(connection, view, query)
-    return _script(connection, _HEADER, statements)
+        *before, create = _replace(connection, name, query, schema)
+        statements += [*before, f"\n-- One row is {_ROWS[name]}.\n{create}"]
+    if connection.dialect.name != "postgresql":
+        return _script(connection, _HEADER, statements)
+    save_options = _save_options([_qualified(connection, name, schema) for name in definitions])
+    return _script(connection, f"{_HEADER}\n{_ABOUT_JIT}", [save_options, *statements, _RESTORE_OPTIONS])
 
 
 def drop_script(connection: Connection, schema: str | None) -> str:
@@ -62,6 +92,35 @@ def broken_views(connection: Connection, schema: str | None) -> Iterator[str]:
             yield name
 
 
+def missing_queues(
+    connection: Connection, queues: Sequence[StoreLocation], with_calls: Sequence[StoreLocation], schema: str | None
+) -> list[str]:
+    """Return the names of the queues whose messages or calls a stored view lacks. `with_calls`: the queues of tasks."""
+    expected = {
+        "qstore_queue_view": [queue for queue in queues if not queue.kind.has_groups],
+        "qstore_messages_view": [queue for queue in queues if queue.kind.has_groups],
+        "qstore_calls_view": [queue for queue in queues if queue in with_calls],
+    }
+    missing = set()
+    for view in expected.keys() & inspect(connection).get_view_names(schema):
+        words = _words_in(connection, view, schema or connection.dialect.default_schema_name)
+        for queue in expected[view]:
+            if words is not None and queue.naming.name(queue.store, "messages").lower() not in words:
+                missing.add(queue.name)
+    return sorted(missing)
+
+
+def _words_in(connection: Connection, view: str, schema: str | None) -> set[str] | None:
+    """Return the words in the definition of a stored view. None if the user may not read it."""
+    try:
+        definition = inspect(connection).get_view_definition(view, schema)
+    except DBAPIError as error:
+        if mysql_code(error) == _MYSQL_DENIED:
+            return None
+        raise
+    return set(re.findall(r"\w+", definition.lower()))
+
+
 def _lacks_table(connection: Connection, view: str) -> bool:
     try:
         connection.exec_driver_sql(f"SELECT 1 FROM {view} LIMIT 0").all()
@@ -70,6 +129,29 @@ def _lacks_table(connection: Connection, view: str) -> bool:
             return True
         raise
     return False
+
+
+def _replace(connection: Connection, name: str, query: str, schema: str | None) -> list[str]:
+    """Return the statements that store a view. The last one creates it."""
+    view = _qualified(connection, name, schema)
+    if connection.dialect.name == "sqlite":  # it cannot replace a view, but has no grants, and keeps dependents
+        return [_drop(connection, name, schema), f"CREATE VIEW {view} AS {query}"]
+    if connection.dialect.name in MYSQL:
+        runs_as_invoker = name in connection.scalars(_RUN_AS_INVOKER, {"schema": schema}).all()
+        security = "SQL SECURITY INVOKER " if runs_as_invoker else ""
+        return [f"CREATE OR REPLACE {security}VIEW {view} AS {query}"]
+    return _replace_on_postgresql(connection, view, query)
+
+
+def _save_options(views: Sequence[str]) -> str:
+    """Return the statement that notes options such as `security_invoker`, which PostgreSQL resets in a replaced view.
+
+    It reads them when the script runs, because the user can set them after printing it.
+    """
+    oids = ", ".join(f"to_regclass('{view}')" for view in views)
+    alter = "'ALTER VIEW ' || CAST(oid AS regclass) || ' SET (' || array_to_string(reloptions, ', ') || ')'"
+    statements = f"SELECT coalesce(string_agg({alter}, '; '), '') FROM pg_class WHERE oid IN ({oids})"
+    return f"DO $$ BEGIN PERFORM set_config('qstore.view_options', ({statements}), true); END $$"
 
 
 def _replace_on_postgresql(connection: Connection, view: str, query: str) -> list[str]:

@@ -1,5 +1,6 @@
 """`view.definitions()` and `qstore views`: any client can read the stores, and stored views disturb nothing."""
 
+import re
 from contextlib import contextmanager
 
 import pytest
@@ -184,6 +185,63 @@ def test_a_new_script_keeps_the_grants(engine):
     fill(engine)
     store_views(engine)
     assert run_in_client(engine.url, "SET ROLE pg_monitor; SELECT count(*) FROM qstore_calls_view;") == [["5"]]
+
+
+@only_on(POSTGRESQL)
+def test_a_script_keeps_the_options_that_a_view_has_got_since(engine):
+    create(engine)
+    script = run("views", place_of(engine))
+    run_in_client(engine.url, script)
+    run_in_client(engine.url, "ALTER VIEW qstore_calls_view SET (security_barrier = true);")
+    run_in_client(engine.url, script)
+    options = "SELECT relname, reloptions FROM pg_class WHERE relname LIKE 'qstore%view' AND reloptions IS NOT NULL;"
+    assert run_in_client(engine.url, options) == [["qstore_calls_view", "{security_barrier=true}"]]
+
+
+@only_on(MYSQL)
+def test_a_new_script_keeps_the_rights_of_the_invoker(engine):
+    create(engine)
+    script = run("views", place_of(engine))
+    run_in_client(
+        engine.url, script.replace("VIEW qstore_calls_view AS", "SQL SECURITY INVOKER VIEW qstore_calls_view AS")
+    )
+    store_views(engine)
+    query = (
+        "SELECT table_name FROM information_schema.views WHERE security_type = 'INVOKER' AND table_schema = database();"
+    )
+    assert run_in_client(engine.url, query) == [["qstore_calls_view"]]
+
+
+def outdated_views(engine):
+    return [finding for finding in qstore.doctor(engine) if finding.kind == "outdated view"]
+
+
+def test_doctor_names_the_queues_that_the_stored_views_lack(engine):
+    create(engine)
+    assert outdated_views(engine) == []
+    store_views(engine)
+    create(engine, ["default", "mails"], ordered_queues=["orders"])
+
+    [finding] = outdated_views(engine)
+    assert "the stored views lack the rows of mails, orders" in finding.sentence
+    assert finding.severity == "hint"
+    assert finding.command == "views PLACE"
+    store_views(engine)
+    assert outdated_views(engine) == []
+
+
+@only_on("sqlite")
+def test_the_script_says_what_a_row_of_each_view_is(engine):
+    fill(engine)
+    script = run("views", place_of(engine))
+    assert re.findall(r"-- One row is .*\.\nCREATE VIEW (\w+)", script) == list(NAMES)
+
+
+def test_an_engine_with_other_execution_options_keeps_the_views(engine):
+    fill(engine)
+    with qstore.open_view(engine) as view, view.engine.execution_options(logging_token="bi").connect() as connection:
+        assert connection.scalar(text("SELECT count(*) FROM qstore_calls_view")) == 5
+        assert connection.scalar(text("SELECT count(*) FROM qstore_dead_queue_view")) == 1
 
 
 @only_on(POSTGRESQL)
