@@ -7,7 +7,6 @@ import pytest
 from sqlalchemy import MetaData, text
 from sqlalchemy.orm import sessionmaker
 
-import qstore
 from qstore import Tasks, open_view, steps
 from qstore.calls.places import MountedTables
 from qstore.calls.view import view_sql
@@ -96,8 +95,8 @@ def test_a_limit_counts_only_calls(empty_engine):
     for prefix in ("app_", "shop_"):
         tasks = mounted(empty_engine, prefix)
         task = tasks.task(name="plain")(lambda: None)
-        tasks.stores.localqueue(empty_engine, name="default").send_many([{"no": "call"}] * 3)
-        tasks.stores.transport(empty_engine, name="orders").publish("ada", qstore.Event(kind="paid"))
+        tasks.stores.localqueue(empty_engine, name="default").send_many([{"no": "call"}] * 10)
+        task.options(queue="orders", group="ada").send(empty_engine)
         task.send(empty_engine)
         tasks.cancel(empty_engine, task.send(empty_engine))
         queues += tasks._tables
