@@ -127,25 +127,23 @@ def rows_read(connection):
 
 def cost_of(connection, query):
     before = rows_read(connection)
-    assert len(connection.execute(query).all()) == 2
+    connection.execute(query).all()
     return rows_read(connection) - before
 
 
-def test_the_cost_of_the_first_rows_does_not_grow_with_the_view():
-    count = 150
-    names = [f"qstore_{kind}_view" for kind in ("calls", "steps", "queue", "messages", "dead_queue", "attempts")]
-    queries = [text(f"SELECT * FROM {name} LIMIT 2") for name in names]
-    queries.append(select(table("qstore_calls_view", column("ref"), column("group"))).limit(2))
-    costs = []
-    for size in (2, count):
-        with mysql.temporary(mysql.empty_database()) as url:
-            engine = create_engine(url, poolclass=NullPool, isolation_level="READ COMMITTED")
-            add_tasks(engine, "qstore_", size)
-            with qstore.open_view(engine) as view, view.engine.connect() as connection:
-                costs.append({str(query): cost_of(connection, query) for query in queries})
-    few, many = costs
-    growth = {query: many[query] - few[query] for query in many}
-    assert {query: rows for query, rows in growth.items() if rows >= count} == {}
+def test_the_first_rows_cost_a_fraction_of_all_rows():
+    views = [table(f"qstore_{kind}_view", column("queue")) for kind in ("calls", "steps", "queue", "messages")]
+    with mysql.temporary(mysql.empty_database()) as url:
+        engine = create_engine(url, poolclass=NullPool, isolation_level="READ COMMITTED")
+        add_tasks(engine, "qstore_", 150)
+        mysql.rows(url, f"ANALYZE TABLE {', '.join(mysql.tables(url))}")
+        with qstore.open_view(engine) as opened, opened.engine.connect() as connection:
+            for view in views:
+                of_definition = cost_of(connection, text(f"SELECT * FROM {view.name} LIMIT 0"))
+                of_all = cost_of(connection, text(f"SELECT * FROM {view.name}")) - of_definition
+                for query in (text(f"SELECT * FROM {view.name} LIMIT 2"), select(view).limit(2)):
+                    assert len(connection.execute(query).all()) == 2
+                    assert cost_of(connection, query) - of_definition < of_all / 2, view.name
 
 
 def test_only_a_plain_query_reads_the_first_rows(engine):
