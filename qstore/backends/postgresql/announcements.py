@@ -60,11 +60,11 @@ class Announcements:
         self._is_announced = False
         return self._was_announced
 
-    def note_success(self) -> None:
-        """Note that a poll has found something."""
+    def note_success(self, *, was_due: bool = False) -> None:
+        """Note that a poll has found something. `was_due`: a delay has ended, which no notification announces."""
         now = time.monotonic()
-        was_announced = self._was_announced or self._is_announced
-        if self._was_empty and not was_announced and now >= self._writers_know_at:
+        was_expected = was_due or self._was_announced or self._is_announced
+        if self._was_empty and not was_expected and now >= self._writers_know_at:
             self._expects_skips_until = now + SKIP_MEMORY
         self._notified_at = max(self._notified_at, now)  # more writes can follow without a notification
         self._empty_notifications = 0

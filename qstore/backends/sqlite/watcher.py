@@ -51,7 +51,7 @@ class DataVersionWatcher(Watcher):
         """Return a cursor of the driver, on the connection of the thread."""
 
     @override
-    def note_wake_up(self) -> None:
+    def note_wake_up(self, *, was_due: bool) -> None:
         now = time.monotonic()
         self._first_interval = min(max((now - self._woken_at) / 10, SHORTEST_INTERVAL), LONGEST_FIRST_INTERVAL)
         self._woken_at = now
