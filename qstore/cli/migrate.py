@@ -149,8 +149,8 @@ def check(options: Options, json: bool) -> None:
     The command looks for missing tables, indexes and triggers. It also reads all messages, and compares them with the
     side tables, with which a store finds its next message. `qstore repair` corrects both.
 
-    On PostgreSQL, it also reports columns with a wrong type or collation, or without their sequence. `qstore repair`
-    does not convert these columns.
+    On PostgreSQL, it also reports columns with a wrong type or collation, or without their sequence. On MySQL, it
+    reports keys whose collation ignores case. `qstore repair` does not convert these columns.
 
     Exit code 1 if there is a problem.
     """

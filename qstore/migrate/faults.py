@@ -16,6 +16,7 @@ from qstore.errors import FormatError
 from qstore.formats import Format, later_tables, revisions_by_id
 from qstore.formats.naming import NATIVE, Naming
 from qstore.migrate.id_sequences import IdSequence, sequence_behind
+from qstore.migrate.key_collations import keys_ignoring_case
 from qstore.migrate.wrong_columns import ADVICE, wrong_columns
 
 _WRONG_COLUMNS = "wrong columns"
@@ -58,6 +59,7 @@ def faults_of(connection: Connection, naming: Naming, store: str) -> Iterator[No
     column_fault = fault_of_columns(connection, naming, state.format) if state.exists else None
     if column_fault:
         yield column_fault
+    yield from faults_of_keys(connection, naming, store)
     can_read_rows = state.is_complete and not column_fault  # a query can fail on a wrong type
     if not state.exists:
         if find_earlier_naming(connection, naming, store) == NATIVE:
@@ -95,6 +97,11 @@ def fault_of_columns(connection: Connection, naming: Naming, format: Format) -> 
         return None
     what = f"operations can fail or give wrong results, because {', '.join(columns)}; {ADVICE}"
     return Note(naming, format.store, what, problem=_WRONG_COLUMNS)
+
+
+def faults_of_keys(connection: Connection, naming: Naming, store: str) -> list[Note]:
+    """Return a note for each column of keys that ignores case on MySQL. `repair` does not look at these."""
+    return [Note(naming, store, what, problem=_WRONG_COLUMNS) for what in keys_ignoring_case(connection, naming, store)]
 
 
 def _describe_used_ids(sequence: IdSequence) -> str:

@@ -223,7 +223,7 @@ def test_doctor_names_the_queues_that_the_stored_views_lack(engine):
     create(engine, ["default", "mails"], ordered_queues=["orders"])
 
     [finding] = outdated_views(engine)
-    assert "the stored views lack the rows of mails, orders" in finding.sentence
+    assert "the stored views lack these queues: mails, orders" in finding.sentence
     assert finding.severity == "hint"
     assert finding.command == "views PLACE"
     store_views(engine)
