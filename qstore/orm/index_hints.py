@@ -1,0 +1,43 @@
+"""Tells MySQL which index a query should use, with an optimizer hint.
+
+If the index is missing, FORCE INDEX fails, also in a stored view. A hint then only makes the server warn.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from sqlalchemy import Dialect, FromClause, Select, literal_column
+from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.sql.compiler import SQLCompiler
+from sqlalchemy.sql.functions import FunctionElement
+
+_FIRST_WITH_HINT = (8, 0, 20)
+"""An earlier version would warn of a syntax error."""
+
+
+class _IndexHint(FunctionElement[Any]):
+    """Its arguments are any column of the table, and the name of the index."""
+
+    inherit_cache = True
+
+
+def by_index(query: Select[Any], rows: FromClause, index: str) -> Select[Any]:
+    """Return a query that reads `rows`, the alias of a table, by an index. `index` is a quoted name."""
+    return query.prefix_with(_IndexHint(rows.c[0], literal_column(index)), dialect="mysql")
+
+
+@compiles(_IndexHint)
+def _render(hint: _IndexHint, compiler: SQLCompiler, **options: Any) -> str:
+    if not _takes_hint(compiler.dialect):
+        return ""
+    column, index = (compiler.process(argument, **options) for argument in hint.clauses)
+    alias, _, _ = column.rpartition(".")
+    return f"/*+ INDEX({alias} {index}) */"
+
+
+def _takes_hint(dialect: Dialect) -> bool:
+    if getattr(dialect, "is_mariadb", False):  # it finds the index without a hint
+        return False
+    version = dialect.server_version_info
+    return version is None or version >= _FIRST_WITH_HINT
