@@ -71,18 +71,25 @@ def claim(
 def claim_many(
     tx: Transaction, max_groups: int, worker_id: str, visibility: float, min_priority: int, adapter: TypeAdapter[EventT]
 ) -> list[Lease[EventT]]:
-    """Lease the first message of several groups, as `max_groups` calls of `claim` would."""
+    """Lease the first message of several groups, as `max_groups` calls of `claim` would.
+
+    A claim ends with the first candidates that give a lease. But if it has joined a transaction of qstore, it reads on
+    until no further group is free, because a worker that parks a backlog takes a short batch for the backlog's end.
+    """
+    is_joined_to_own = on_mysql(tx).is_in_own and not tx.is_own
+    enough = max_groups if is_joined_to_own else 1
     leases: list[Lease[EventT]] = []
     tried: set[bytes] = set()
     limit = max_groups + SPARE
-    while not leases:
+    while len(leases) < enough:
+        missing = max_groups - len(leases)
         candidates = _next_in_turn(tx, min_priority, limit, max_groups)
         untried = [group_id for group_id in candidates if group_id not in tried]
-        rows = tx.rows(statements.TRY_FREE_GROUPS, keys=listed(untried), limit=max_groups) if untried else ()
+        rows = tx.rows(statements.TRY_FREE_GROUPS, keys=listed(untried), limit=missing) if untried else ()
         if rows:
             locked = {row[0]: Group(*row) for row in rows}
             tried.update(locked)
-            leases = _lease_first_messages(tx, locked, worker_id, visibility, adapter)
+            leases += _lease_first_messages(tx, locked, worker_id, visibility, adapter)
         elif len(candidates) == limit:  # other transactions have all of them
             limit *= 8
         else:
