@@ -2,6 +2,7 @@
 
 import pytest
 from sqlalchemy import MetaData, create_engine
+from sqlalchemy.orm import sessionmaker
 
 import qstore
 from qstore.calls.cancelling import cancel
@@ -11,6 +12,7 @@ from qstore.calls.limits.shared import Starts
 from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.polling import Polls
 from qstore.calls.stored import CallId
+from qstore.explore.effects import Selection, effects_of
 from tests.support import mysql
 from tests.support.situations import disposed
 
@@ -127,6 +129,30 @@ def test_waiting_calls_do_not_slow_down_limits_steps_and_cancellations():
         mysql.rows(url, "ANALYZE TABLE qstore_activity_steps, qstore_activity_parked")
         assert reads_of(engine, lambda _: tasks.call_stores(engine).transaction(start_and_end)) < MOST_READS
         assert reads_of(engine, lambda _: Polls(tasks.call_stores(engine)).poll()) < MOST_READS
+
+
+@pytest.mark.parametrize("action", ["cancel", "retry"])
+def test_the_effects_for_one_call_do_not_read_the_calls_that_wait_for_signals(action):
+    metadata = MetaData()
+    tasks = qstore.Tasks(metadata)
+
+    @tasks.task(max_attempts=1)
+    def fail() -> None:
+        raise ValueError("no address")
+
+    with mysql.temporary(mysql.empty_database()) as url, disposed(create_engine(url, pool_size=1)) as engine:
+        metadata.create_all(engine)
+        dead = fail.send(engine)
+        tasks.worker(sessionmaker(engine.execution_options(isolation_level="READ COMMITTED"))).drain()
+        ids = [sent.id for sent in fail.options(delay=3600).send_many(engine, [{}] * MANY)]
+        Parked(tasks.call_stores(engine)).park("default", ids, ParkedCall("fail", "signal", "sale", ""), 3600)
+        steps = "SELECT queue, message_id, 'start', 'waiting', NULL, 0, 0 FROM qstore_activity_parked"
+        mysql.rows(url, f"INSERT INTO qstore_activity_steps {steps}")
+        with qstore.open_view(engine) as view:
+            selection = Selection.of_refs(view.places, [dead.ref])
+            reads = reads_of(view.engine, lambda _: effects_of(action, selection))
+
+    assert 0 < reads < MANY / 3  # to inspect the tables takes about 500
 
 
 @pytest.mark.parametrize("operation", ["signal", "cancel_all"])

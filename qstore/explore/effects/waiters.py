@@ -13,6 +13,7 @@ from typing import Literal, NamedTuple
 from pydantic_core import from_json
 
 from qstore.backends.backend import backend_of
+from qstore.calls.parking import HAS_DEPENDENCIES
 from qstore.calls.places import stored_name
 from qstore.calls.stored import CallId
 from qstore.common.validation import HIGHEST_INTEGER
@@ -161,7 +162,7 @@ def _rows(queue: StoreLocation, ids: set[int] | None, most: int) -> Rows:
     lists_id, patterns = ("p.calls IS NOT NULL", {}) if ids is None else _lists_any(ids)
     query = f"""
         SELECT {array} FROM {activity["parked"]} AS p LEFT JOIN {{messages}} AS m ON m.{key} = p.message_id
-         WHERE p.queue = :queue AND {lists_id}
+         WHERE p.queue = :queue AND {HAS_DEPENDENCIES} AND {lists_id}
            AND (m.{key} IS NOT NULL OR (SELECT 1 FROM {{dead_letters}} AS d WHERE d.{key} = p.message_id) IS NOT NULL)
          LIMIT :most"""
     with Reader(queue).connected() as reader, reader.place.reading() as connection:
