@@ -28,7 +28,7 @@ def keys_ignoring_case(connection: Connection, naming: Naming, store: str) -> It
     for table, column in _KEYS.get(store, ()):
         name = naming.name(store, table)
         collation = connection.scalar(_COLLATION, {"schema": naming.schema, "table": name, "column": column})
-        if collation is not None and collation.endswith("_ci"):
+        if collation is not None and "ci" in collation.split("_"):
             quoted = naming.of(store, connection.dialect.name)[table]
             yield (
                 f"{name}.{column} has the collation {collation}, so keys that differ only in case count as one; to mend"
