@@ -1,6 +1,7 @@
 """Claims and receives beside messages that another transaction has locked, as when a fleet parks a backlog."""
 
 from contextlib import contextmanager
+from typing import Any
 
 import pytest
 from sqlalchemy import Engine, MetaData, create_engine, event
@@ -66,8 +67,9 @@ def test_a_backlog_behind_locked_messages_is_parked_in_batches(queue_name):
     metadata = MetaData()
     tasks = qstore.Tasks(metadata, queues=["default"], ordered_queues=["orders"])
     is_ordered = queue_name == "orders"
+    options: dict[str, Any] = {"group": "number"} if is_ordered else {}
 
-    @tasks.task(queue=queue_name, limit=qstore.Limit(rate=1, period=3600), group="number" if is_ordered else None)
+    @tasks.task(queue=queue_name, limit=qstore.Limit(rate=1, period=3600), **options)
     def send_mail(number: int) -> None: ...
 
     with (
