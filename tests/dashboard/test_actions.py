@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import Engine, MetaData, create_engine
 
 from qstore import LocalQueueRepository, StoreBusy, TransportRepository, migrate, mount
-from qstore.dashboard import actions
+from qstore.dashboard.actions import messages
 from qstore.queues.internals import QueueInternals
 from tests.support.dashboard_calls import FORM, SAME_ORIGIN, act, add, call, contents, text_of
 
@@ -65,7 +65,7 @@ def test_each_action_with_an_engine_on_the_file_of_a_named_queue(create: Any, tm
 def test_a_bulk_action_changes_only_what_matches_up_to_the_confirmed_id(
     create: Any, queue: LocalQueueRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(actions, "BATCH", 2)
+    monkeypatch.setattr(messages, "BATCH", 2)
     app, reason = create(), "a\nb & c+d\r\n"
     kept = [add(queue, dead="a\r\nb & c+d\r\n"), add(queue, dead=reason, kind="sms")]
     *_, up_to = (add(queue, dead=reason) for _ in range(5))
@@ -126,7 +126,7 @@ def test_a_bulk_action_that_fails_midway_says_how_many_it_has_changed(
             raise StoreBusy("locked")
         return change(self, name, ids, dead_by)
 
-    monkeypatch.setattr(actions, "BATCH", 2)
+    monkeypatch.setattr(messages, "BATCH", 2)
     monkeypatch.setattr(QueueInternals, "change_dead", failing)
     response = act(create(), "redrive", "localqueue", up_to=last)
     assert response.status_code == 503
