@@ -63,6 +63,12 @@ class RequestContext:
     """The mount that the dashboard shows. None: all stores of the place."""
     count_keys: Callable[[str, str], KeyCount | None] = lambda *_: None
     """Takes the name of a localkv and a prefix. Returns None while their first count runs in the background."""
+    read_task_names: Callable[[View], Sequence[str]] = lambda _: ()
+
+    @cached_property
+    def task_names(self) -> Sequence[str]:
+        """The names of the known tasks, for suggestions."""
+        return self.read_task_names(self.view)
 
     @cached_property
     def task_queues(self) -> set[str]:
