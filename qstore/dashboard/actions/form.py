@@ -10,6 +10,7 @@ from qstore.common.escaping import escape
 from qstore.common.validation import check_choice
 from qstore.dashboard.call_search import CONDITIONS
 from qstore.dashboard.reasons import FILTERS
+from qstore.dashboard.ticks import TICKED
 from qstore.errors import InvalidInput, short_repr
 from qstore.explore.rows.filters import check_id
 
@@ -29,6 +30,8 @@ _FIELDS = {
     "signal": ("id", "digest", "value"),
     "cancel": ("id", "with_waiting", *_OF_CALLS),
     "retry": ("id", "attempts", "from_step", *_OF_CALLS),
+    "retry-ticked": (TICKED,),
+    "cancel-ticked": (TICKED, "with_waiting"),
     "retry-steps": ("id", "from_step", "counted_at"),
 }
 """The form fields of each action, besides `action` and `queue`.

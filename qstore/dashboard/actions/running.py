@@ -21,8 +21,10 @@ from qstore.dashboard.actions.form import ON_SCHEDULES, Action
 from qstore.dashboard.actions.messages import change_queue, counted_dead_letters
 from qstore.dashboard.actions.results import Changed, Interrupted
 from qstore.dashboard.actions.schedules import change_schedule
+from qstore.dashboard.actions.ticked import change_ticked
 from qstore.dashboard.forecast import forecast
 from qstore.dashboard.source import Reachable, repository_of, writing_to
+from qstore.dashboard.ticks import ON_TICKED
 from qstore.discovery.location import choose_queue
 from qstore.explore import View
 from qstore.explore.effects import Selection
@@ -44,6 +46,8 @@ def needs_confirmation(action: Action, view: View) -> bool:
 
 def name_in(action: Action, view: View) -> str:
     """Return the name of the action for its result. In a queue of tasks, a redrive is called a retry."""
+    if action.name in ON_TICKED:
+        return ON_TICKED[action.name]
     if action.name == "cancel-dead":
         return "cancel"
     is_retry = action.name == "redrive" and any(each.name == action.queue for each in task_queues(view.places))
@@ -54,8 +58,11 @@ def run(action: Action, view: View, target: Reachable, client: str) -> Changed:
     """Make the change, and log it."""
     count = 0
     waiting = 0
+    skipped = 0
     try:
-        if "with_waiting" in action.fields:
+        if action.name in ON_TICKED:
+            count, waiting, skipped = change_ticked(action, view, target)
+        elif "with_waiting" in action.fields:
             count, waiting = cancel_with_waiting_calls(action, view, target)
         else:
             for changed in _steps(action, view, target):
@@ -71,7 +78,7 @@ def run(action: Action, view: View, target: Reachable, client: str) -> Changed:
             ) from error
         raise
     _log.info("%s: %d changed", action.describe(client), count + waiting)
-    return Changed(count, waiting)
+    return Changed(count, waiting, skipped)
 
 
 def _steps(action: Action, view: View, target: Reachable) -> Iterator[int]:

@@ -13,8 +13,7 @@ const toggle = document.querySelector("#refresh input");
 // The result of an action is shown once, and not again after a reload.
 const query = new URLSearchParams(location.search);
 if (query.has("done")) {
-  query.delete("done");
-  query.delete("count");
+  for (const name of ["done", "count", "waiting", "skipped"]) query.delete(name);
   history.replaceState(null, "", `${location.origin}${location.pathname}?${query}`.replace(/\?$/, ""));
 }
 
@@ -25,7 +24,9 @@ let isFetching = false;
 function isInUse() {
   const selection = getSelection();
   const hasSelection = !selection.isCollapsed && selection.containsNode(main, true);
-  return isPressed || hasSelection || document.activeElement.matches("main input, main select");
+  // A ticked row could be missing from the new page, or move away below the pointer.
+  const hasTicks = main.querySelector(".tick :checked") !== null;
+  return isPressed || hasSelection || hasTicks || document.activeElement.matches("main input, main select");
 }
 
 // Identifies a link, button or summary by its target, because its position and its text can change with each refresh.
