@@ -38,12 +38,13 @@ class KeyCount:
 
 
 class Words(NamedTuple):
-    """The terms that a page uses for a message, its kind, its payload, and the return of a dead letter."""
+    """The terms that a page uses for a message, its kind, its payload, the return of a dead letter, and a lease."""
 
     message: str
     kind: str
     payload: str
     redrive: str
+    in_flight: str
 
 
 @dataclass(frozen=True)
@@ -82,8 +83,8 @@ class RequestContext:
     def words(self, queue: str | None = None) -> Words:
         """Return the terms for the messages of a queue, or of all queues."""
         if self.has_calls(queue):
-            return Words("call", "task", "arguments", "retry")
-        return Words("message", "kind", "payload", "redrive")
+            return Words("call", "task", "arguments", "retry", "running")
+        return Words("message", "kind", "payload", "redrive", "in flight")
 
 
 def localkv_of(view: View, name: str, *, show_payloads: bool) -> Reader:

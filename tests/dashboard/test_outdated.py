@@ -50,8 +50,8 @@ def test_release_and_delete_need_the_state_that_their_page_showed(mounted, empty
     assert release().status_code == 303
     assert_refused(release(), "Now it is due")
     take(mounted)
-    assert_refused(release(), "as delayed. Now it is in flight")
-    assert_refused(delete(), "as delayed. Now it is in flight")
+    assert_refused(release(), "as queued. Now it is running")
+    assert_refused(delete(), "as queued. Now it is running")
     release = button(app, question.replace("delete", "release"))
     assert release().status_code == 303
     take(mounted)

@@ -70,7 +70,7 @@ def test_a_reader_without_payloads_sees_no_payload_value_traceback_or_action(mar
 def test_a_confirmation_hides_the_payload(marked):
     with browsing(marked.engine, show_payloads=False) as visit:
         page = visit("confirm?action=delete&queue=mails&id=2")
-    assert "Delete 1 message?" in page.text
+    assert "Delete 1 call?" in page.text
     assert "x-payload" not in page.source
 
 
@@ -104,7 +104,7 @@ def test_json_is_indented_without_changing_numbers_order_or_texts():
 def test_empty_pages_say_what_to_do_next(shop):
     pages = crawl(shop.engine)
     assert "when your application sends them" in pages["queue?name=mails"].text
-    assert "When a handler raises an exception" in pages["failures"].text
+    assert "When a task raises an exception" in pages["failures"].text
     assert "when its last attempt has failed" in pages["dead-letters"].text
     assert "qstore work MODULE:WORKER" in pages["workers"].text
     assert "start its worker" in pages["schedules"].text
@@ -215,8 +215,8 @@ def test_the_overview_names_a_group_that_waits_behind_a_failing_message(shop):
     shop.orders.release(1)
     shop.orders.nack(shop.orders.claim("w"), delay=600)
     page = shop.overview(examine(shop.engine))
-    assert "Group 'acme' is blocked: its first message waits for attempt 3" in page.text
-    assert page.link("Open the message") == "message?queue=orders&id=1"
+    assert "Group 'acme' is blocked: its first call waits for attempt 3" in page.text
+    assert page.link("Open the call") == "call?ref=orders%3A1"
 
 
 def test_commands_name_the_mount_that_the_dashboard_shows(shop):
@@ -259,7 +259,7 @@ def test_each_problem_is_listed_once_and_leaves_before_doctor_runs_again(shop):
     page = shop.overview(findings)
     assert "3 things need attention" in page.text
     assert f"qstore retry 'my shop.sqlite' orders:{seq}" in page.text
-    assert page.link("Open the message") == f"message?queue=orders&id={seq}"
+    assert page.link("Open the call") == f"call?ref=orders%3A{seq}"
     shop.mails.resume()
     shop.mails.redrive()
     shop.orders.release(seq)

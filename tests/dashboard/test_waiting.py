@@ -113,7 +113,7 @@ def test_a_group_that_has_begun_to_wait_for_a_limit_is_no_finding(engine):
     assert "group 'ada'" not in str(doctor(engine))
 
 
-def test_the_page_of_a_queue_says_that_a_call_is_parked_in_place_of_its_due_time(engine):
+def test_the_page_of_a_queue_says_what_a_call_waits_for_in_place_of_its_due_time(engine):
     delayed = fail.options(delay=3600).send(engine)
     fail.options(after=delayed).send(engine)
     fulfil.send(engine, "ada")
@@ -122,7 +122,6 @@ def test_the_page_of_a_queue_says_that_a_call_is_parked_in_place_of_its_due_time
     with browsing(engine) as get:
         unordered, ordered = get("queue?name=default").text, get("queue?name=orders").text
 
-    assert (unordered.count("parked"), ordered.count("parked")) == (1, 1)
     assert f"Waits for the call {delayed.ref}" in unordered
     assert "Waits for the signal 'approved:17'" in ordered
     assert [len(re.findall(r"\bin \d", text)) for text in (unordered, ordered)] == [1, 0]

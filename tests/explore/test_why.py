@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -132,8 +133,9 @@ def test_why_a_ready_message_waits(queue: Queue) -> None:
     assert "no worker for 2 d 0 h" in queue.explain().sentence
 
     queue.worker("w2", 0, ["report"])
-    assert "no worker knows this kind of waiting messages: 'mail'" in queue.findings()["unknown kind"].sentence
-    assert "No worker knows this kind, 'mail'" in queue.explain().sentence
+    unknown = queue.findings()["unknown kind"].sentence
+    assert re.search("no worker knows (this kind of waiting messages|the task of some queued calls): 'mail'", unknown)
+    assert re.search("No worker knows this (kind|task), 'mail'", queue.explain().sentence)
 
     queue.worker("w3", 0, ["mail"])
     assert {kind: each.severity for kind, each in queue.findings().items()} == {"backlog": "hint"}
@@ -179,7 +181,7 @@ def test_who_has_a_message_and_what_became_of_it(queue: Queue) -> None:
     queue.attempt(4, "succeeded")
     assert set(queue.findings()) == {"failures", "killed worker"}
     explained = queue.explain()
-    assert (explained.state, "it succeeded 5 min" in explained.sentence) == ("absent", True)
+    assert (explained.state, "succeeded 5 min" in explained.sentence) == ("absent", True)
 
 
 @pytest.mark.parametrize("where", ["file", on_postgresql("postgres")])

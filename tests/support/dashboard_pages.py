@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import closing, contextmanager
 from html.parser import HTMLParser
 from urllib.parse import quote
@@ -50,7 +51,8 @@ class Html(HTMLParser):
 
     @property
     def ids(self):
-        return [int(text[1:]) for _, text in self.links if text.startswith("#")]
+        """The ids of the linked messages and calls, as in `#7` and `mails:7`."""
+        return [int(found[1]) for _, text in self.links if (found := re.fullmatch(r"(?:#|[\w.]+:)(\d+)", text))]
 
 
 class Shop:

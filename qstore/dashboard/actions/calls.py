@@ -22,6 +22,7 @@ from qstore.explore import View
 from qstore.explore.effects import Cancelled, Selection, cancel_with_waiting
 from qstore.explore.rows.states import LAST
 from qstore.explore.rows.task_queues import call_stores, task_queues
+from qstore.explore.rows.terms import Terms
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.serialization import dump_json
 from qstore.serialization.user_input import parse_json
@@ -64,7 +65,7 @@ def cancel_with_waiting_calls(action: Action, view: View, target: Reachable) -> 
     else:
         chosen, up_to, _ = _counted_calls(action)
         selection = Selection.matching(stores, chosen, "cancel", up_to=up_to)
-    with writing_to(stores, target) as places, _noting_progress() as note:
+    with writing_to(stores, target) as places, noting_progress() as note:
         cancelled = cancel_with_waiting(Calls(places), selection, note)
     if ref is not None and not any(cancelled):
         raise _not_cancelled(Calls(stores), ref)
@@ -93,16 +94,16 @@ def retry_delayed_call(action: Action, view: View, calls: Calls) -> int:
     attempts = action.number("attempts", "a number of attempts")
     found = view.browse.message(action.queue, id)
     if found is None or found["state"] == "dead":
-        raise outdated(id, "delayed", None)
+        raise outdated(Terms(action.queue, are_calls=True), id, "delayed", None)
     if (found["state"], found["attempt"]) != ("delayed", attempts):
-        raise outdated(id, "delayed", MESSAGE_STATES[found["state"]])
+        raise outdated(Terms(action.queue, are_calls=True), id, "delayed", MESSAGE_STATES[found["state"]])
     return calls.retry([f"{action.queue}:{id}"])
 
 
 def change_calls(action: Action, calls: Calls) -> int:
     """Change the calls that match, but none that was sent after the confirmation had counted them."""
     chosen, up_to, counted_at = _counted_calls(action)
-    with _noting_progress() as note:
+    with noting_progress() as note:
         if action.name == "cancel":
             return calls.cancel_all(chosen, note, up_to)
         if "from_step" in action.fields:
@@ -121,7 +122,7 @@ def _counted_calls(action: Action) -> tuple[CallFilter, dict[str, int], datetime
 
 
 @contextmanager
-def _noting_progress() -> Iterator[OnProgress]:
+def noting_progress() -> Iterator[OnProgress]:
     """Yield the callback for a bulk action on calls. If the action fails after a batch, say how far it has come."""
     passed: list[str] = []
 

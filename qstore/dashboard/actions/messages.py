@@ -16,6 +16,7 @@ from qstore.explore.browse.dead_letters import BATCH
 from qstore.explore.deletions import Deleter
 from qstore.explore.rows.states import LAST
 from qstore.explore.rows.task_queues import task_queues
+from qstore.explore.rows.terms import Terms
 from qstore.queues.internals import internals
 from qstore.queues.locks import MessageState
 from qstore.queues.repository import QueueRepository
@@ -35,6 +36,10 @@ def change_queue(action: Action, view: View, repository: QueueRepository[Any]) -
             yield from _change_dead_letters(action, view, repository)
 
 
+def _terms(action: Action, view: View) -> Terms:
+    return Terms(action.queue, any(queue.name == action.queue for queue in task_queues(view.places)))
+
+
 def _deleter(action: Action, view: View, repository: QueueRepository[Any]) -> Deleter:
     return Deleter(view.places, choose_queue(view.places, action.queue), repository)
 
@@ -51,7 +56,7 @@ def _change_message(action: Action, view: View, repository: QueueRepository[Any]
         )
     if found == shown:
         return 1
-    raise outdated(id, state, found.name if found else None)
+    raise outdated(_terms(action, view), id, state, found.name if found else None)
 
 
 def _change_dead_letters(action: Action, view: View, repository: QueueRepository[Any]) -> Iterator[int]:
@@ -75,8 +80,8 @@ def _change_dead_letters(action: Action, view: View, repository: QueueRepository
         yield 1
     else:
         raise Outdated(
-            f"The page showed message {id} as dead. It was returned to the queue or deleted since. Nothing was"
-            " changed. Load its page again."
+            f"The page showed {_terms(action, view).name(id)} as dead. It was returned to the queue or deleted since."
+            " Nothing was changed. Load its page again."
         )
 
 

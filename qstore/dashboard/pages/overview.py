@@ -8,8 +8,9 @@ from datetime import datetime
 
 from qstore.backends.database.errors import display_name
 from qstore.dashboard.pages.status import Status, read_statuses
-from qstore.dashboard.rendering import render, url
+from qstore.dashboard.rendering import message_url, render, url
 from qstore.dashboard.request_context import RequestContext
+from qstore.explore.rows.terms import Terms
 from qstore.explore.rules import quick_problems
 from qstore.explore.rules.records import Facts, Problem
 
@@ -53,16 +54,19 @@ def find_concerns(context: RequestContext, statuses: list[Status], now: datetime
             continue
         facts = _facts(context, status, now)
         held = [each for each in earlier if each.queue == status.name and _holds(context, each, facts)]
-        concerns += [_in_words(each, status.name) for each in quick_problems(facts) + held]
+        concerns += [_in_words(context, each, status.name) for each in quick_problems(facts) + held]
     names = {str(place): place.name for place in context.view.places}
     for engine in {place.engine for place in context.view.places}:
         names[display_name(engine)] = os.path.basename(engine.url.database or "database")
-    return concerns + [_in_words(each, names.get(each.subject, each.subject)) for each in earlier if not each.queue]
+    return concerns + [
+        _in_words(context, each, names.get(each.subject, each.subject)) for each in earlier if not each.queue
+    ]
 
 
 def _facts(context: RequestContext, status: Status, now: datetime) -> Facts:
     return Facts(
         place=status.place,
+        terms=Terms(status.name, context.has_calls(status.name)),
         now=now,
         counts=status.counts,
         has_activity=status.has_activity,
@@ -86,19 +90,19 @@ def _holds(context: RequestContext, problem: Problem, facts: Facts) -> bool:
     return context.view.browse.message(problem.queue, problem.message_id) is not None
 
 
-def _in_words(problem: Problem, subject: str) -> Concern:
+def _in_words(context: RequestContext, problem: Problem, subject: str) -> Concern:
     sentence = problem.what if problem.quote else f"{problem.sentence}."
-    link, label = _link(problem)
+    link, label = _link(context, problem)
     return Concern(
         subject, sentence[0].upper() + sentence[1:], link, label, problem.quote, problem.command, problem.is_hint
     )
 
 
-def _link(problem: Problem) -> tuple[str, str]:
+def _link(context: RequestContext, problem: Problem) -> tuple[str, str]:
     if not (queue := problem.queue):
         return "", ""
     if problem.message_id is not None:
-        return url("message", queue=queue, id=problem.message_id), "Open the message"
+        return message_url(context, queue, problem.message_id), f"Open the {context.words(queue).message}"
     match problem.kind:
         case "dead letters":
             return url("dead-letters", queue=queue), "See why"

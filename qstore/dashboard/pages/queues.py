@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 from qstore.dashboard.pages.arguments import after_id, chosen_queue
@@ -10,8 +11,19 @@ from qstore.dashboard.pages.status import read_statuses
 from qstore.dashboard.rendering import render
 from qstore.dashboard.request_context import RequestContext
 from qstore.explore.rows import states
+from qstore.queues.cancelling import PLACEHOLDER
 
 MOST_ATTEMPTS = 20
+
+_STATES_OF_CALLS = {
+    "ready": "queued: can start",
+    "waiting": "queued: behind its group",
+    "in flight": "running",
+    "delayed": "queued: waits, or is due later",
+    "stuck": "queued: stuck",
+    "orphaned": "queued: orphaned",
+}
+"""The labels of the filter `state` in a queue of tasks. Its values are the states of messages."""
 
 
 def queue(context: RequestContext) -> str:
@@ -31,8 +43,10 @@ def queue(context: RequestContext) -> str:
         now=now,
         status=read_statuses(view, now, place.name)[0],
         states=states.OF_TRANSPORT if place.kind.has_groups else states.OF_LOCALQUEUE,
+        state_labels=_STATES_OF_CALLS if context.has_calls(place.name) else {},
         page=page,
-        parked=view.browse.parked(place.name, [row["id"] for row in page.rows if row["state"] == "delayed"]),
+        placeholder=json.dumps(PLACEHOLDER) if place.kind.has_groups and context.has_calls(place.name) else None,
+        waits=view.browse.parked(place.name, [row["id"] for row in page.rows if row["state"] == "delayed"]),
         # With a group, the page exceeds its 12 statements: `explain` reads messages, attempts, steps and workers.
         explanation=None if group is None else view.explain(group, queue=place.name, capped=True),
     )

@@ -73,7 +73,7 @@ def _isolation(connection: Connection) -> Iterator[str]:
 def _packets(connection: Connection) -> Iterator[str]:
     most = _setting(connection, "max_allowed_packet")
     if most < SMALL_PACKET:
-        yield f"max_allowed_packet is {size(most)}, so larger values and messages are refused; set it to 64M"
+        yield f"max_allowed_packet is {size(most)}, so larger values and payloads are refused; set it to 64M"
 
 
 def _durability(connection: Connection) -> Iterator[str]:
@@ -94,7 +94,7 @@ def _open_transactions(connection: Connection) -> Iterator[str]:
     for id, age in rows:
         yield (
             f"a transaction of connection {id} has been open for {format_duration(age)}, so InnoDB cannot remove"
-            " deleted rows, which slow down claims, and claims skip the messages that it has locked; end the"
+            " deleted rows, which slow down claims, and claims skip the rows that it has locked; end the"
             f" transaction, for example with KILL {id}"
         )
 

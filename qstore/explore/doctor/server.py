@@ -94,7 +94,7 @@ def _snapshots(connection: Connection) -> Iterator[str]:
         yield (
             f"a transaction of process {pid}{f' ({name})' if name else ''} has been open for"
             f" {format_duration(float(age))} ({state}), so PostgreSQL cannot remove dead rows, which slow down claims,"
-            " and workers do not get messages that it has locked; end the transaction, for example with SELECT"
+            " and workers do not get the rows that it has locked; end the transaction, for example with SELECT"
             f" pg_terminate_backend({pid})"
         )
 

@@ -10,6 +10,7 @@ from qstore.explore.rows import states
 from qstore.explore.rows.columns import to_seconds
 from qstore.explore.rows.message_kinds import kind_of_message
 from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.terms import Terms
 from qstore.explore.rules.workers import RESTART, describe_absence, pause_of, unknown_among
 
 MANY_ATTEMPTS = 5
@@ -18,16 +19,16 @@ MANY_ATTEMPTS = 5
 _CHECK_WORKERS = "Check that your workers run."
 
 
-def with_activity(reader: Reader, found: Explanation) -> Explanation:
+def with_activity(reader: Reader, terms: Terms, found: Explanation) -> Explanation:
     """Return the explanation with more sentences and data. Its state stays the same."""
     id, state, until = _subject(found)
     if id is None:
         return found
     situation = read_situation(reader)
     if state == "absent":
-        return found if situation is None else _with_success(situation, found, id)
+        return found if situation is None else _with_success(situation, terms, found, id)
     if state == "delayed" and (reason := waits_for(reader, situation, id)):
-        group = " The other messages of its group wait behind it." if "held" in found.data else ""
+        group = f" The other {terms.noun}s of its group wait behind it." if "held" in found.data else ""
         sentence = f"The call {reader.place.name}:{id} waits for {reason}.{group}"
         found = Explanation(found.state, sentence, {**found.data, "waits_for": reason})
         until = None
@@ -44,7 +45,8 @@ def with_activity(reader: Reader, found: Explanation) -> Explanation:
         and data["attempt"] >= MANY_ATTEMPTS
     ):
         if not failure:
-            sentences.append("Its handler seems to fail: see the log of your workers.")
+            handler = "task" if terms.are_calls else "handler"
+            sentences.append(f"Its {handler} seems to fail: see the log of your workers.")
         sentences.append("To remove it for good, delete it.")
         commands.append(f"delete PLACE {id} {reader.place.option}")
         waited = 0
@@ -55,7 +57,7 @@ def with_activity(reader: Reader, found: Explanation) -> Explanation:
     if failure:
         if state != "dead" or failure.error != found.data["reason"]:  # the sentence has the reason already
             sentences.append(
-                f"Message {id} {situation.describe_failure(failure, until if state == 'delayed' else None)}."
+                f"{terms.subject(id)} {situation.describe_failure(failure, until if state == 'delayed' else None)}."
             )
         data |= {"failures": failure.times, "error": failure.error, "failed_at": failure.ended_at}
     if state == "in flight" and (worker := situation.holder(id, found.data.get("holder"))):
@@ -64,12 +66,13 @@ def with_activity(reader: Reader, found: Explanation) -> Explanation:
         data |= {"worker_id": worker.worker_id, "worker_is_alive": worker.is_alive, "worker_seen_at": worker.seen_at}
     has_kinds = state in ("ready", "delayed") and situation.known_kinds is not None
     if has_kinds and (unknown := unknown_among(situation, [kind_of_message(reader, id)])):
-        sentences.append(f"No worker knows this kind, {short_repr(unknown[0])}: start one that has imported its task.")
+        kind, task = ("task", "it") if terms.are_calls else ("kind", "its task")
+        sentences.append(f"No worker knows this {kind}, {short_repr(unknown[0])}: start one that has imported {task}.")
         data["unknown_kind"] = unknown[0]
     elif state == "ready" and situation.pause is None:
         sentences += _about_workers(situation, waited)
     if (pause := situation.pause) and state != "dead":
-        problem = pause_of(reader.place, pause.reason, pause.paused_at, situation.now)
+        problem = pause_of(reader.place, terms, pause.reason, pause.paused_at, situation.now)
         sentences.append(_as_sentence(problem.sentence))
         commands.append(problem.command)
         data |= {"paused_at": pause.paused_at, "pause_reason": pause.reason}
@@ -99,11 +102,14 @@ def _as_sentence(words: str) -> str:
     return f"{words[0].upper()}{words[1:]}."
 
 
-def _with_success(situation: Situation, found: Explanation, id: int) -> Explanation:
+def _with_success(situation: Situation, terms: Terms, found: Explanation, id: int) -> Explanation:
     if (success := situation.last_attempt(id, succeeded=True)) is None:
         return found
+    subject = terms.subject(id)
+    if not terms.are_calls:
+        subject += f" of the queue {situation.queue} no longer exists: it"
     sentence = (
-        f"Message {id} of the queue {situation.queue} no longer exists: it succeeded {situation.ago(success.ended_at)}"
+        f"{subject} succeeded {situation.ago(success.ended_at)}"
         f" ago{f', in the worker {success.worker_id!r}' if success.worker_id else ''}."
     )
     data = {**found.data, "succeeded_at": success.ended_at, "worker_id": success.worker_id}

@@ -5,18 +5,21 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any, NamedTuple
 
 from qstore.calls.records import parse_ref
 from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput
+from qstore.explore.browse import listing
 from qstore.explore.explain.activity import with_activity
 from qstore.explore.explain.blockers import with_blockers
 from qstore.explore.explain.calls import with_call
 from qstore.explore.explain.explanation import Explanation
 from qstore.explore.explain.localqueue import explain_queued
 from qstore.explore.explain.transport import explain_group, explain_key, explain_message
-from qstore.explore.rows.filters import check_ref
+from qstore.explore.rows.filters import check_id, check_ref
 from qstore.explore.rows.reading import Reader, ambiguous
+from qstore.explore.rows.terms import Terms, terms_of
 from qstore.stores import LOCALKV, LOCALQUEUE, QUEUES, TRANSPORT
 
 
@@ -86,10 +89,18 @@ class ExplainMethods(ABC):
             seq = id
         if seq is not None:
             readers = self._choose(TRANSPORT.name, queue)
-            return _explain(self.places, readers, lambda it: explain_message(it, seq, min_priority, capped=capped))
+            seq = check_id("seq", seq)
+            return _explain(
+                self.places,
+                readers,
+                lambda it, terms: explain_message(it, terms, seq, min_priority, capped=capped),
+                seq,
+            )
         if id is not None:
-            return _explain(self.places, self._choose(LOCALQUEUE.name, queue), lambda it: explain_queued(it, id))
-        return _explain(self.places, self._choose(LOCALKV.name, queue), lambda it: explain_key(it, key or ""))
+            readers = self._choose(LOCALQUEUE.name, queue)
+            id = check_id("id", id)
+            return _explain(self.places, readers, lambda it, terms: explain_queued(it, terms, id), id)
+        return _explain(self.places, self._choose(LOCALKV.name, queue), lambda it, _: explain_key(it, key or ""))
 
     def _explain_group_or_call(self, name: str, queue: str | None, min_priority: int, *, capped: bool) -> Explanation:
         named = parse_ref(name) if isinstance(name, str) else None
@@ -97,7 +108,9 @@ class ExplainMethods(ABC):
         if is_ref and all(each.place.store != TRANSPORT.name for each in self._choose(None, queue)):
             return self.explain(ref=name, min_priority=min_priority, capped=capped)
         readers = self._choose(TRANSPORT.name, queue)
-        group = _explain(self.places, readers, lambda it: explain_group(it, name, min_priority, capped=capped))
+        group = _explain(
+            self.places, readers, lambda it, terms: explain_group(it, terms, name, min_priority, capped=capped)
+        )
         if not is_ref or group.state != "absent":
             return group
         call = self.explain(ref=name, min_priority=min_priority, capped=capped)
@@ -118,19 +131,44 @@ class ExplainMethods(ABC):
         """Return the readers of one kind of store (None: all kinds), or of one queue. The list is never empty."""
 
 
+class _Answer(NamedTuple):
+    """What one store says about the subject of a question. `message`: its row, if the subject is a message."""
+
+    reader: Reader
+    terms: Terms
+    message: dict[str, Any] | None
+    explanation: Explanation
+
+    @property
+    def is_ended_call(self) -> bool:
+        """Whether the subject is a call whose end is still known."""
+        return "call_state" in with_call(self.reader, self.terms, self.explanation, self.message).data
+
+
+def _ask(reader: Reader, explain: Callable[[Reader, Terms], Explanation], id: int | None) -> _Answer:
+    message = None if id is None else listing.message(reader, id)
+    terms = terms_of(reader, message)
+    return _Answer(reader, terms, message, explain(reader, terms))
+
+
 def _explain(
-    places: tuple[StoreLocation, ...], readers: list[Reader], explain: Callable[[Reader], Explanation]
+    places: tuple[StoreLocation, ...],
+    readers: list[Reader],
+    explain: Callable[[Reader, Terms], Explanation],
+    id: int | None = None,
 ) -> Explanation:
-    """Explain a message, group or key in the one store that has it. InvalidInput if several stores have it."""
-    found = [(reader, explain(reader)) for reader in readers]
-    present = [(reader, each) for reader, each in found if each.state != "absent"]
+    """Explain the message `id`, a group or a key in the one store that has it. InvalidInput if several have it."""
+    answers = [_ask(reader, explain, id) for reader in readers]
+    present = [answer for answer in answers if answer.explanation.state != "absent"]
     if len(present) > 1:
-        raise ambiguous([reader for reader, _ in present], "each of them has it")
-    if not present and len(found) > 1:
-        present = [(reader, each) for reader, each in found if "call_state" in with_call(reader, each).data]
+        raise ambiguous([answer.reader for answer in present], "each of them has it")
+    if not present and len(answers) > 1:
+        present = [answer for answer in answers if answer.is_ended_call]
         if len(present) != 1:
-            return found[0][1]
-    reader, explanation = (present or found)[0]
+            return answers[0].explanation
+    reader, terms, message, explanation = (present or answers)[0]
     if reader.place.kind.is_queue:
-        explanation = with_call(reader, with_blockers(reader, places, with_activity(reader, explanation)))
+        explanation = with_activity(reader, terms, explanation)
+        explanation = with_blockers(reader, places, explanation)
+        explanation = with_call(reader, terms, explanation, message)
     return replace(explanation, data={**explanation.data, **reader.place.label})

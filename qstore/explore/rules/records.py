@@ -13,6 +13,7 @@ from qstore.explore.activity.situation import Situation
 from qstore.explore.browse import Browse, Counts
 from qstore.explore.durations import format_duration
 from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.terms import Terms
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +21,7 @@ class Facts:
     """The capped counts of a queue, and its records from `view.activity`. Attempts are those of the last hour."""
 
     place: StoreLocation
+    terms: Terms
     now: datetime
     counts: Counts
     has_activity: bool
