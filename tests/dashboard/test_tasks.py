@@ -74,7 +74,7 @@ def test_pages_speak_of_calls_only_where_tasks_can_be(shop, queue, tmp_path):
         each.send({"kind": "welcome", "data": {"to": "ada"}})
     with browsing(shop.engine) as visit:
         assert "CallStateTask" in (text := visit("queue?name=mails").text)
-        assert ' {"to":"ada"}' in text
+        assert ' to="ada"' in text
     with browsing(tmp_path) as visit:
         assert "MessageStateKind" in (text := visit("queue?name=localqueue").text)
         assert '{"kind":"welcome"' in text
