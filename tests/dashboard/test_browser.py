@@ -28,6 +28,8 @@ pytestmark = pytest.mark.slow
 
 HTML = "\"'></pre></a><img id=injected src=x onerror=alert(1)><script>alert(2)</script>"
 
+BROKEN_WORDS = Path(__file__).with_name("broken_words.js").read_text(encoding="utf-8")
+
 Server = Callable[[Engine], AbstractContextManager[str]]
 
 
@@ -159,6 +161,7 @@ def each_page(page: Page, engine: Engine, text: str) -> Iterator[bool]:
         ("calls", {}),
         ("call", {"ref": "orders:2"}),
         ("confirm", {"action": "cancel", "group": text}),
+        ("confirm", {"action": "retry-ticked", "ticked": "orders:1,orders:2"}),
         ("call", {"ref": workflow.ref}),
         ("signals", {}),
         ("tasks", {}),
@@ -171,12 +174,12 @@ def each_page(page: Page, engine: Engine, text: str) -> Iterator[bool]:
 @pytest.mark.parametrize("server", [exhaustive(served.by_the_command), served.in_fastapi, exhaustive(served.in_flask)])
 def test_an_operator_finds_a_failure_redrives_all_that_match_and_pauses_a_queue(page: Page, shop: Engine) -> None:
     link(page, "Failures").click()
-    expect(link(page, "#2")).to_be_visible()
+    expect(link(page, "mails:2")).to_be_visible()
     page.get_by_label("Error contains").fill("has refused")
     button(page, "Search").click()
-    expect(page.get_by_role("link", name="#")).to_have_text(["#4", "#3", "#1"])
+    expect(page.get_by_role("link", name="mails:")).to_have_text(["mails:4", "mails:3", "mails:1"])
 
-    link(page, "#3").click()
+    link(page, "mails:3").click()
     traceback = page.locator("pre", has_text="Traceback (most recent call last)")
     expect(traceback).to_be_visible()
     expect(traceback).to_contain_text("in send_mail")
@@ -244,6 +247,40 @@ def test_an_operator_cancels_all_calls_that_match(page: Page, shop: Engine) -> N
     assert mails(shop) == (["ada@example.org"], [2, 3])
 
 
+@pytest.mark.parametrize("address", ["calls", "dead-letters?queue=mails"])
+def test_an_operator_retries_three_ticked_calls_out_of_ten_without_javascript(
+    browser: Browser, page: Page, shop: Engine, address: str
+) -> None:
+    for id in range(5, 11):
+        send_mail.send(shop, f"{id}@example.org")
+    work(shop)
+    with browser.new_page(java_script_enabled=False) as plain:
+        plain.goto(urljoin(page.url, address))
+        expect(plain.get_by_role("checkbox")).to_have_count(10)
+        for id in (2, 5, 9):
+            plain.get_by_label(f"Tick mails:{id}").check()
+        button(plain, "Retry ticked").click()
+        expect(plain.get_by_role("link", name="mails:")).to_have_count(3)
+        assert mails(shop)[0] == []
+        button(plain, "Retry 3 calls").click()
+        expect(plain.get_by_role("status")).to_have_text("Retried 3 calls.")
+        assert plain.url.startswith(urljoin(page.url, address))
+    assert mails(shop) == (["5@example.org", "9@example.org", "linus"], [1, 3, 4, 6, 7, 8, 10])
+
+
+def test_the_refresh_waits_while_a_call_is_ticked(page: Page, shop: Engine) -> None:
+    link(page, "Calls").click()
+    box = page.get_by_label("Tick mails:2")
+    box.check()
+    box.blur()
+    new = send_mail.send(shop, "new@example.org")
+    expect(page.locator("#refresh")).to_have_class("held")
+    expect(box).to_be_checked()
+    box.uncheck()
+    box.blur()
+    expect(link(page, new.ref)).to_be_visible()
+
+
 def test_an_operator_runs_a_schedule_now(page: Page, shop: Engine) -> None:
     Ticker(tasks.schedules, "mails")(shop)
     link(page, "Schedules").click()
@@ -281,6 +318,16 @@ def test_no_page_scrolls_sideways_on_a_phone(page: Page, shop: Engine) -> None:
         assert page.evaluate("document.documentElement.scrollWidth") <= 375, page.url
 
 
+@pytest.mark.parametrize("text", ["ada", "W" * 150], ids=["short names", "long names"])
+def test_only_long_names_break_inside_a_word(page: Page, shop: Engine, text: str) -> None:
+    Ticker(tasks.schedules, "mails")(shop)
+    for _ in each_page(page, shop, text):
+        for width in (1360, 390):
+            page.set_viewport_size({"width": width, "height": 800})
+            assert page.evaluate(BROKEN_WORDS) == [], (page.url, width)
+            assert page.evaluate("document.documentElement.scrollWidth") <= width, (page.url, width)
+
+
 def test_a_form_on_another_origin_is_refused(browser: Browser, page: Page, shop: Engine) -> None:
     page.goto(urljoin(page.url, "queue?name=mails"))
     action = page.locator("form", has=button(page, "Pause")).evaluate("form => form.action")
@@ -294,3 +341,29 @@ def test_a_form_on_another_origin_is_refused(browser: Browser, page: Page, shop:
     assert pauses(shop) == {}
     button(page, "Pause").click()
     expect(page.get_by_role("status")).to_have_text("Paused the queue.")
+
+
+def search_calls(page: Page, text: str) -> None:
+    page.get_by_role("navigation", name="Pages", exact=True).get_by_role("link", name="Calls").click()
+    page.get_by_label("Search").fill(text)
+    page.get_by_role("button", name="Search").click()
+
+
+@pytest.mark.parametrize(
+    ("text", "link", "count"),
+    [("mail", "send_mail", 4), ("send_mial", "send_mail", 4), ("ValueError", "Find “ValueError” in Failures", 1)],
+)
+def test_a_search_without_a_match_leads_to_the_calls_with_one_click(
+    page: Page, text: str, link: str, count: int
+) -> None:
+    search_calls(page, text)
+    expect(page.get_by_text("No call matches")).to_be_visible()
+    page.get_by_role("link", name=link).click()
+    expect(page.locator("main tbody").get_by_role("link", name="mails:")).to_have_count(count)
+
+
+def test_a_search_for_a_bare_value_shows_how_to_correct_it(page: Page) -> None:
+    search_calls(page, "linus")
+    expect(page.get_by_text("name=value")).to_be_visible()
+    search_calls(page, "to=linus")
+    expect(page.locator("main tbody").get_by_role("link", name="mails:")).to_have_text(["mails:2"])
