@@ -163,12 +163,14 @@ def each_page(page: Page, engine: Engine, text: str) -> Iterator[bool]:
         ("confirm", {"action": "cancel", "group": text}),
         ("confirm", {"action": "retry-ticked", "ticked": "orders:1,orders:2"}),
         ("call", {"ref": workflow.ref}),
+        ("waiting", {"ref": "orders:1"}),
+        ("limits", {}),
         ("signals", {}),
         ("tasks", {}),
         ("task", {"name": text}),
     ):
         page.goto(urljoin(home, f"./{address}?{urlencode(query)}"))
-        yield address not in ("workers", "schedules", "tasks") and query != {"name": "mails"}
+        yield address not in ("workers", "schedules", "tasks", "waiting", "limits") and query != {"name": "mails"}
 
 
 @pytest.mark.parametrize("server", [exhaustive(served.by_the_command), served.in_fastapi, exhaustive(served.in_flask)])
