@@ -12,7 +12,7 @@ from email.message import Message
 from enum import Enum, Flag
 from http import HTTPStatus
 from io import BytesIO
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from urllib.error import HTTPError
 
 import pytest
@@ -244,6 +244,27 @@ def test_a_class_of_a_package_that_is_only_not_imported_has_not_moved(tmp_path, 
     unrelated = class_in("shop", "Missing")
 
     assert not isinstance(stored_errors.load(stored, refuse), unrelated)
+
+
+@pytest.mark.parametrize("module", ["pdf", "printing.pdf"])
+@pytest.mark.parametrize(
+    ("source", "has_moved"),
+    [("class Jam(Exception): ...", False), ("from lazy_shop.mail import Jam", True), ("", True), (None, True)],
+)
+def test_a_class_has_moved_only_if_its_unimported_module_no_longer_defines_it(
+    tmp_path, monkeypatch, module, source, has_moved
+):
+    package = ModuleType("lazy_shop")
+    package.__path__ = [str(tmp_path)]
+    monkeypatch.setitem(sys.modules, "lazy_shop", package)
+    (tmp_path / "printing").mkdir()
+    if source is not None:
+        (tmp_path / f"{module.replace('.', '/')}.py").write_text(source)
+    stored = stored_by_earlier_code(lambda: class_in(f"lazy_shop.{module}", "Jam")("old"))
+    namesake = class_in("lazy_shop.mail", "Jam")
+
+    assert isinstance(stored_errors.load(stored, refuse), namesake) == has_moved
+    assert [name for name in sys.modules if name.startswith("lazy_shop.")] == []
 
 
 def test_an_enum_that_has_moved_is_found_by_its_name_and_its_member():

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum
-from importlib.util import find_spec
 from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, Never
 
@@ -17,6 +15,7 @@ from pydantic_core import PydanticCustomError
 from qstore.common.validation import HIGHEST_INTEGER
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.tasks.arguments.parameters import Parameters
+from qstore.tasks.steps.unimported import is_not_imported_yet
 from qstore.worker.outcomes import describe
 from qstore.worker.store.history import error_line
 
@@ -174,17 +173,11 @@ def _find_classes(base: type, name: list[str], fits: Callable[[Any], bool]) -> t
     module, qualified_name = name
     namesakes = dict.fromkeys(_subclasses(base, qualified_name))
     unmoved = tuple(cls for cls in namesakes if cls.__module__ == module)
-    if unmoved or not namesakes or _is_not_imported_yet(module):
+    if unmoved or not namesakes or is_not_imported_yet(module, qualified_name):
         return unmoved
     moved = tuple(cls for cls in namesakes if fits(cls))
     new_modules = {cls.__module__ for cls in moved}
     return moved if len(new_modules) == 1 else ()
-
-
-def _is_not_imported_yet(module: str) -> bool:
-    """Whether the package of a module is installed, but not imported. A replay skips the imports inside of steps."""
-    package = module.partition(".")[0]
-    return package not in sys.modules and find_spec(package) is not None
 
 
 def _error_classes(names: list[list[str]]) -> tuple[Any, ...]:
