@@ -1,8 +1,13 @@
 """Durations and ids mean the same in each command and in views."""
 
+import time
+
 import pytest
+from typer.testing import CliRunner
 
 from qstore import Event, InvalidInput, LocalKvRepository, LocalQueueRepository, TransportRepository, open_view
+from qstore.cli import app
+from qstore.cli.input import parse_when
 from qstore.common.validation import parse_duration
 from tests.support.cli_runner import run
 
@@ -15,6 +20,26 @@ def test_a_duration_is_seconds_or_has_units():
     for text in ("", "9" * 400 + "d", "-1h", "1M", "5ms", "soon", "-1", "nan", "1h30"):
         with pytest.raises(InvalidInput, match="since: expected"):
             parse_duration("since", text)
+
+
+@pytest.mark.parametrize("option", ["calls --since", "cancel --until", "history --since", "dead-letters --older-than"])
+def test_a_date_or_an_epoch_time_is_not_taken_for_seconds(tmp_path, option):
+    LocalQueueRepository.open(tmp_path).close()
+    command, name = option.split()
+    for number in ("20270105", f"{time.time():.0f}", f"{time.time() - 86_400}"):
+        done = CliRunner().invoke(app, [command, str(tmp_path), name, number])
+        assert f"{name}: found the number {number}, which looks like a time" in str(done.exception)
+
+
+def test_other_large_numbers_stay_seconds():
+    assert parse_when("--since", "31536000") == 31_536_000
+    assert parse_when("--since", "20271301") == 20_271_301
+    assert parse_when("--since", "20270105s") == 20_270_105
+
+
+def test_the_error_for_another_form_of_a_date_shows_the_right_one():
+    with pytest.raises(InvalidInput, match="For a date or a time, write 2030-01-31"):
+        parse_when("--since", "04.01.2027")
 
 
 @pytest.mark.parametrize("hour", ["3600", "1h"])
