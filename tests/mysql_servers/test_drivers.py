@@ -1,5 +1,6 @@
 """URLs, forks and migrations with the drivers `mariadbconnector` and `mysqlconnector`."""
 
+import asyncio
 import subprocess
 import sys
 
@@ -10,6 +11,7 @@ import qstore
 from qstore import BackendUnsupported, LocalKvRepository
 from qstore.backends.database import ddl
 from tests.support import mysql
+from tests.support.command import refused
 from tests.support.situations import disposed
 from tests.support.systems import only_unix
 
@@ -66,3 +68,15 @@ def test_a_migration_that_fails_with_mysqlconnector_names_the_driver_and_can_be_
                 metadata.create_all(engine)
         metadata.create_all(engine)
         assert not qstore.migrate.check(engine, naming=tasks.stores.naming)
+
+
+@pytest.mark.parametrize("parameter", ["ssl-mode", "reconnect"])
+def test_an_unknown_parameter_of_a_url_is_named(url, parameter, tmp_path):
+    target = url.update_query_dict({parameter: "true"}).render_as_string(hide_password=False)
+    assert f"found {parameter!r}" in refused("stats", target, cwd=tmp_path)
+
+    async def open_async():
+        await qstore.AsyncLocalKvRepository.open(target)
+
+    with pytest.raises(qstore.InvalidInput, match=parameter):
+        asyncio.run(open_async())
