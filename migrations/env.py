@@ -21,7 +21,8 @@ from sqlalchemy import URL, Connection, create_engine
 
 from qstore import migrate
 from qstore.backends.database.ddl import commits_ddl
-from qstore.backends.database.errors import ERRORS, in_one_line
+from qstore.backends.database.error_kinds import ERRORS
+from qstore.backends.database.errors import in_one_line
 from qstore.backends.database.inspection import StoreState, inspect_store
 from qstore.backends.database.schema import correct_version_table, create_missing, create_tables, lost_revisions
 from qstore.backends.engines import open_engine

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection, Engine, text
 
-from qstore.backends.database.errors import noting_store_errors
+from qstore.backends.database.error_kinds import noting_store_errors
 from qstore.backends.postgresql.engine import connected
 
 READ = "SELECT current_setting('role'), current_setting('search_path')"

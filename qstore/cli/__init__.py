@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from qstore.backends.database.errors import ERRORS, in_one_line
+from qstore.backends.database.error_kinds import ERRORS
+from qstore.backends.database.errors import in_one_line
 from qstore.cli import work
 from qstore.cli.group import create_app
 from qstore.common.escaping import escape

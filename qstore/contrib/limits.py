@@ -14,7 +14,7 @@ from limits.errors import StorageError
 from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 from typing_extensions import override
 
-from qstore.backends.database.errors import ERRORS
+from qstore.backends.database.error_kinds import ERRORS
 from qstore.contrib.keyspace import Keyspace
 from qstore.contrib.windows import MovingWindow, SlidingWindow
 from qstore.errors import InvalidInput, QstoreError

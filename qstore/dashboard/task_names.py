@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
-from qstore.backends.database.errors import ERRORS
+from qstore.backends.database.error_kinds import ERRORS
 from qstore.errors import QstoreError
 from qstore.explore import View
 from qstore.explore.activity.tables import TOTALS, sources_of

@@ -11,7 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from sqlalchemy import Connection, inspect, text
 from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.errors import BUSY_TIMEOUT, is_missing_table, mysql_code
+from qstore.backends.database.error_kinds import mysql_code
+from qstore.backends.database.errors import BUSY_TIMEOUT, is_missing_table
 from qstore.discovery import StoreLocation
 from qstore.explore.sql_views import NAMES
 from qstore.formats.naming import MYSQL

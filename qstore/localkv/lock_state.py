@@ -20,8 +20,8 @@ from weakref import WeakValueDictionary
 from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.database.cancellation import run_in_background
-from qstore.backends.database.errors import in_one_line, is_disconnect
-from qstore.backends.database.refusals import has_failed_to_connect
+from qstore.backends.database.error_kinds import has_failed_to_connect, is_disconnect
+from qstore.backends.database.errors import in_one_line
 from qstore.common.validation import Seconds, check_text, seconds
 from qstore.errors import InvalidInput, LockLost, LockTimeout, QstoreError, StoreBusy
 from qstore.localkv.arguments import LONGEST_KEY, OWN_PREFIX

@@ -8,7 +8,8 @@ from contextlib import contextmanager
 from sqlalchemy import Connection, Dialect, Table, text
 from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.errors import display_name, mysql_code
+from qstore.backends.database.error_kinds import mysql_code
+from qstore.backends.database.errors import display_name
 from qstore.backends.mysql.engine import check_driver
 from qstore.backends.mysql.server import check_tables, server_of
 from qstore.backends.mysql.settings import limited_waits

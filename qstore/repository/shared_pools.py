@@ -18,7 +18,7 @@ from sqlalchemy import Engine, QueuePool, event
 
 from qstore.backends.backend import backend_of
 from qstore.backends.database.cancellation import finish_if_cancelled
-from qstore.backends.database.refusals import has_failed_to_connect
+from qstore.backends.database.error_kinds import has_failed_to_connect
 from qstore.compat.sqlalchemy import greenlet_spawn, original_engine
 from qstore.repository.base import AsyncRepository, Repository
 from qstore.repository.connections import engine_behind, needs_dedicated_pool, on_engine

@@ -13,13 +13,13 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.binds import same_database
-from qstore.backends.database.errors import engine_of_store_error
-from qstore.backends.database.outages import (
+from qstore.backends.database.error_kinds import (
+    engine_of_store_error,
     is_kind_of_outage,
-    is_meant_for_reading,
     is_of_attached_file,
     is_refused_as_read_only,
 )
+from qstore.backends.database.errors import is_read_only
 from qstore.errors import BackendUnsupported, StoreBusy, StoreFull
 from qstore.worker.outcomes import ErrorClasses, Reject, is_retried, is_transient
 
@@ -63,6 +63,11 @@ def _is_known_outage(error: BaseException, engine: Engine) -> bool:
     is_of_store = isinstance(error, BackendUnsupported)
     expects_writes = is_of_store or source.engine.dialect is engine.dialect
     return expects_writes and not is_meant_for_reading(source)
+
+
+def is_meant_for_reading(source: Connection | Engine) -> bool:
+    """Whether the application has made a connection, an engine or a store read-only."""
+    return bool(source.get_execution_options().get("postgresql_readonly")) or is_read_only(source.engine)
 
 
 def _untranslated(error: BaseException) -> BaseException:

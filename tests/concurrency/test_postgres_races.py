@@ -15,7 +15,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from qstore import StaleLease, StoreBusy, TransportRepository
-from qstore.backends.database.errors import sqlstate
+from qstore.backends.database.error_kinds import sqlstate
 from qstore.backends.database.transaction import StoreContext
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 from qstore.transport.postgresql import statements

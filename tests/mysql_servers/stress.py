@@ -22,7 +22,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import Event, StaleLease, StaleReceipt, StoreBusy
-from qstore.backends.database.errors import mysql_code
+from qstore.backends.database.error_kinds import mysql_code
 from tests.support import mysql
 from tests.support.processes import Child, children
 from tests.support.seeds import seed_of

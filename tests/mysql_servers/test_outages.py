@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
-from qstore.backends.database.errors import mysql_code
+from qstore.backends.database.error_kinds import mysql_code
 from tests.support import mysql
 from tests.support.conditions import PATIENCE, wait_until
 from tests.support.databases import for_worker

@@ -29,7 +29,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import StoreBusy
-from qstore.backends.database.errors import is_conflict_error, is_disconnect
+from qstore.backends.database.error_kinds import is_conflict_error, is_disconnect
 from tests.support import mysql, postgres
 from tests.support.conditions import PATIENCE
 from tests.support.databases import async_url

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 from sqlalchemy import Connection, Engine, NullPool, Pool, PoolProxiedConnection, event
 
 from qstore.backends.database.cancellation import finish_if_cancelled
-from qstore.backends.database.errors import ERRORS, sqlstate
+from qstore.backends.database.error_kinds import ERRORS, sqlstate
 from qstore.compat.sqlalchemy import greenlet_spawn
 from qstore.errors import QstoreError
 

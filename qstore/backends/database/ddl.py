@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from sqlalchemy import Connection, Dialect
 from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.errors import mysql_code
+from qstore.backends.database.error_kinds import mysql_code
 from qstore.formats.naming import MYSQL
 
 _EXISTS_ALREADY = (1060, 1061)

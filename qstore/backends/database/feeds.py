@@ -12,7 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
-from qstore.backends.database.errors import in_one_line, is_outage
+from qstore.backends.database.error_kinds import is_outage
+from qstore.backends.database.errors import in_one_line
 
 Read = Callable[..., Any]
 """`Watcher.read`, which takes the context of a store, an operation, and the arguments of the operation."""

@@ -15,7 +15,7 @@ from typing_extensions import override
 
 from qstore.backends.database.database import EngineDatabase, Undo
 from qstore.backends.database.engine_watcher import EngineWatcher
-from qstore.backends.database.errors import ERRORS, is_conflict_error
+from qstore.backends.database.error_kinds import ERRORS, is_conflict_error
 from qstore.backends.database.retries import RETRY_DELAYS, sleep
 from qstore.backends.database.silence import end_silent_pings
 from qstore.backends.database.transaction import Cleanup, Row, StoreContext, Transaction

@@ -13,7 +13,8 @@ from sqlalchemy import URL, Connection, Dialect, Engine, Pool, create_engine, ev
 from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.database.application_loop import with_pool
-from qstore.backends.database.errors import display_name, in_one_line, is_disconnect
+from qstore.backends.database.error_kinds import is_disconnect
+from qstore.backends.database.errors import display_name, in_one_line
 from qstore.backends.database.event_loop import renew_in_other_loops, use_running_loop
 from qstore.backends.database.fork import Sockets, renew_pool_after_fork
 from qstore.backends.database.side_pools import new_pool

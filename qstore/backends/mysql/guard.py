@@ -15,8 +15,13 @@ from sqlalchemy import Connection, RootTransaction
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.errors import MYSQL_CONFLICTS, MYSQL_LOCK_TIMEOUT, MYSQL_NO_SAVEPOINT, mysql_code
-from qstore.backends.database.lock_waits import is_lock_timeout
+from qstore.backends.database.error_kinds import (
+    MYSQL_CONFLICTS,
+    MYSQL_LOCK_TIMEOUT,
+    MYSQL_NO_SAVEPOINT,
+    is_lock_timeout,
+    mysql_code,
+)
 from qstore.backends.mysql.server import server_of
 from qstore.backends.mysql.settings import require_read_committed, run_in_driver
 from qstore.backends.mysql.statement_kinds import committing_words, is_write

@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Transaction
 
-from qstore.backends.database.errors import ERRORS
+from qstore.backends.database.error_kinds import ERRORS
 from qstore.backends.postgresql.engine import commits_each_statement
 from qstore.compat.sqlalchemy import listen
 

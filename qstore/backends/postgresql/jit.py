@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy import Connection, CursorResult, Engine, event
 from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.errors import sqlstate
+from qstore.backends.database.error_kinds import sqlstate
 from qstore.backends.postgresql.engine import commits_each_statement, uses_autocommit
 
 _TURN_OFF = "SELECT current_setting('jit'), set_config('jit', 'off', true)"

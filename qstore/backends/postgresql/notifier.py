@@ -24,7 +24,7 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import Engine
 
-from qstore.backends.database.errors import ERRORS
+from qstore.backends.database.error_kinds import ERRORS
 
 NOTIFY_INTERVAL = 0.01
 """Seconds between two notifications without the lock, after a commit of qstore."""

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Engine, NullPool
 from typing_extensions import override
 
 from qstore.backends.database.database import EngineDatabase, Undo
-from qstore.backends.database.errors import ERRORS, is_busy
+from qstore.backends.database.error_kinds import ERRORS, is_busy
 from qstore.backends.database.transaction import StoreContext, Transaction
 from qstore.backends.database.watcher import Watcher
 from qstore.backends.sqlite.engine import engine_on

@@ -17,7 +17,8 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any
 from urllib.parse import quote
 
-from qstore.backends.database.errors import BUSY_TIMEOUT, is_busy, translating_errors
+from qstore.backends.database.error_kinds import is_busy
+from qstore.backends.database.errors import BUSY_TIMEOUT, translating_errors
 from qstore.errors import FormatError, StoreBusy
 
 try:

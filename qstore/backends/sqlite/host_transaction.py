@@ -22,7 +22,8 @@ from sqlalchemy import Connection, Engine, Transaction
 from sqlalchemy.exc import DBAPIError, OperationalError
 
 from qstore.backends.database.cancellation import raise_if_cancelled
-from qstore.backends.database.errors import display_name, is_busy
+from qstore.backends.database.error_kinds import is_busy
+from qstore.backends.database.errors import display_name
 from qstore.backends.database.lock_waits import polls_for_write_lock
 from qstore.backends.database.watcher import threads_are_greenlets
 from qstore.backends.sqlite.aiosqlite_calls import call_in_thread

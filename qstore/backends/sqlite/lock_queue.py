@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from qstore.backends.database.errors import is_busy
+from qstore.backends.database.error_kinds import is_busy
 from qstore.backends.sqlite import byte_locks
 
 TIME_SLICE = 0.008

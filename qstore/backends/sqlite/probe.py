@@ -13,7 +13,8 @@ from typing import TypeVar
 from sqlalchemy import URL, Connection, StaticPool, create_engine
 from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.errors import BUSY_TIMEOUT, primary_code, translating_errors, translating_probe_errors
+from qstore.backends.database.error_kinds import primary_code
+from qstore.backends.database.errors import BUSY_TIMEOUT, translating_errors, translating_probe_errors
 from qstore.backends.sqlite.file_lock import OPEN_LOCK_TIMEOUT, sqlite_open_lock, uri
 from qstore.backends.sqlite.fork import short_connection
 from qstore.errors import FormatError

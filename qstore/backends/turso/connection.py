@@ -21,7 +21,8 @@ from threading import Condition, RLock
 from types import ModuleType
 from typing import Any
 
-from qstore.backends.database.errors import BUSY_TIMEOUT, is_busy
+from qstore.backends.database.error_kinds import is_busy
+from qstore.backends.database.errors import BUSY_TIMEOUT
 from qstore.backends.sqlite.file_lock import FileLock
 from qstore.backends.turso.statements import Result, Statements, Values
 from qstore.compat.pyturso import native_connection

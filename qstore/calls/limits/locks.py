@@ -13,7 +13,8 @@ import time
 from collections.abc import Callable
 from typing import TypeVar, TypeVarTuple
 
-from qstore.backends.database.lock_waits import IDLE_TIMEOUT, KeyLocked, is_lock_timeout
+from qstore.backends.database.error_kinds import is_lock_timeout
+from qstore.backends.database.lock_waits import IDLE_TIMEOUT, KeyLocked
 from qstore.calls.limits.databases import operations_of
 from qstore.calls.limits.rules import Rule
 from qstore.calls.stored import CallId

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from sqlalchemy import Connection, text
 from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.errors import display_name, mysql_code
+from qstore.backends.database.error_kinds import mysql_code
+from qstore.backends.database.errors import display_name
 from qstore.backends.mysql.server import check_tables, server_of
 from qstore.discovery import StoreLocation
 from qstore.errors import BackendUnsupported

@@ -8,8 +8,8 @@ from typing import Generic, Protocol, TypeVar
 
 from pydantic import TypeAdapter
 
+from qstore.backends.database.error_kinds import is_write_refused
 from qstore.backends.database.errors import in_one_line
-from qstore.backends.database.refusals import is_write_refused
 from qstore.common.validation import Seconds, adapter_for
 from qstore.errors import InvalidInput, InvalidType, PayloadTooLarge, QstoreError, StoreBusy
 from qstore.localkv.arguments import OWN_PREFIX, check_ttl

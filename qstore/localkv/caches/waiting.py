@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Generic, TypeVar
 
-from qstore.backends.database.refusals import is_write_refused
+from qstore.backends.database.error_kinds import is_write_refused
 from qstore.errors import QstoreError
 from qstore.localkv.caches.entries import Entries
 from qstore.localkv.lock_state import polling_pauses, waits_for_turn

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 from uuid import uuid4
 
-from qstore.backends.database.errors import mysql_code
+from qstore.backends.database.error_kinds import mysql_code
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.mysql.sql import in_parts, listed
 from qstore.backends.mysql.transaction import on_mysql

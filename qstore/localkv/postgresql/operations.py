@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from qstore.backends.database.errors import sqlstate
+from qstore.backends.database.error_kinds import sqlstate
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import Statement
 from qstore.common.validation import check_text

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Generic, TypeVar, cast
 
 from qstore.backends.database.database import LONGEST_SLEEP, ClosedDatabase, Database
-from qstore.backends.database.errors import ERRORS, is_disconnect
+from qstore.backends.database.error_kinds import ERRORS, is_disconnect
 from qstore.backends.database.transaction import Transaction
 from qstore.errors import EntriesMissed, InvalidInput, StoreBusy
 from qstore.localkv.topics.databases import OPERATIONS

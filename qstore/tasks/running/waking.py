@@ -18,7 +18,7 @@ from functools import partial
 
 from sqlalchemy import Engine
 
-from qstore.backends.database.lock_waits import is_lock_timeout
+from qstore.backends.database.error_kinds import is_lock_timeout
 from qstore.calls.dependencies import Advanced, Dependencies
 from qstore.calls.parking import wake_in_batches
 from qstore.calls.polling import BATCH, Changes, KeyQuery, PollResult, Polls

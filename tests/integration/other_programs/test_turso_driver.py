@@ -14,7 +14,7 @@ import pytest
 pytest.importorskip("turso", reason="the extra test-all contains it")
 
 
-from qstore.backends.database.errors import is_commit_outcome_unknown
+from qstore.backends.database.error_kinds import is_commit_outcome_unknown
 from qstore.backends.sqlite.file_lock import is_open_in_turso
 from qstore.backends.turso.connection import as_sqlite
 from qstore.backends.turso.dbapi import Connection

@@ -1,0 +1,262 @@
+"""The codes of the drivers, and what kind of error each stands for. `worker/outages.py` decides what follows."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Engine
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+
+from qstore.errors import BackendUnsupported, QstoreError, StoreBusy, StoreFull
+
+DISK_FULL_CODES = (
+    sqlite3.SQLITE_FULL,
+    sqlite3.SQLITE_IOERR_WRITE,
+    sqlite3.SQLITE_IOERR_SHMSIZE,
+    sqlite3.SQLITE_IOERR_TRUNCATE,
+)
+"""The result codes if a disk is full, or a limit of the file size is reached."""
+
+CONFLICTS = ("40001", "40P01")
+"""The SQLSTATEs of a serialization failure and a deadlock."""
+
+MYSQL_CONFLICTS = (1213, 1020)
+"""The error numbers of a deadlock, and of a row that has changed since the snapshot. Both end the transaction."""
+
+MYSQL_LOCK_TIMEOUT = 1205
+
+MYSQL_NO_SAVEPOINT = 1305
+
+MYSQL_READ_ONLY = (1290, 1792, 1836)
+
+MYSQL_TOO_MANY_CONNECTIONS = (1040, 1203, 1226)
+
+MYSQL_DISK_FULL = (1021, 1114)
+
+MYSQL_OUT_OF_MEMORY = (1037, 1041)
+
+MYSQL_CANCELLED = (1317, 1969, 3024)
+"""The error numbers after `KILL QUERY`, and after the statement timeouts of MariaDB and of MySQL."""
+
+MYSQL_DISCONNECTS = (1053, 1927, 2002, 2003, 2006, 2013, 4031)
+"""The error numbers if the server shuts down, cannot be reached, or has ended the connection."""
+
+ERRORS = (sqlite3.Error, SQLAlchemyError)
+"""The errors that a statement, a transaction or the connection pool can raise."""
+
+_STORE_ERRORS = WeakKeyDictionary[BaseException, Engine]()
+
+_ASKS_NOT_TO_WAIT = re.compile(r"\b(NOWAIT|WAIT\s+\d)", re.IGNORECASE)
+
+_NOWAIT_ON_POSTGRESQL = "could not obtain lock"
+
+_WRITES_TO_ATTACHED_FILE = re.compile(r'\b(INTO|UPDATE|DELETE\s+FROM)\s+"?+(?!main\b)\w+"?\.', re.IGNORECASE)
+
+
+def is_kind_of_outage(error: BaseException) -> bool:
+    """Whether an error of SQLAlchemy or of a driver says that a database cannot serve a correct statement now."""
+    return (
+        is_outage(error)  # a connection is lost or refused, or the pool has none
+        or mysql_code(error) in MYSQL_TOO_MANY_CONNECTIONS
+        or is_conflict_error(error)
+        or _is_lock_timeout(error)
+        or _is_disk_full(error)
+        or _is_out_of_memory(error)
+        or _is_cancelled_in_store(error)
+        or is_refused_as_read_only(error)
+    )
+
+
+def is_disconnect(error: BaseException) -> bool:
+    """Whether a database has ended a connection or refused a new one, as PostgreSQL does during a restart."""
+    if getattr(error, "connection_invalidated", False) or (sqlstate(error) or "").startswith(("08", "57P")):
+        return True
+    if mysql_code(error) is not None:
+        return mysql_code(error) in MYSQL_DISCONNECTS
+    if is_of_driver(error) and type(error).__name__ == "OperationalError" and sqlstate(error) is None:
+        return True
+    frames = traceback.walk_tb(error.__traceback__)  # a refused connection is an OSError with asyncpg
+    return any(str(frame.f_globals.get("__name__")).startswith("sqlalchemy.pool.") for frame, _ in frames)
+
+
+def is_outage(error: BaseException) -> bool:
+    """As `is_disconnect`, but not if a listener of the pool has failed, for example because it has found no tenant."""
+    if mysql_code(error) is not None:
+        return is_disconnect(error)
+    is_of_database = isinstance(error, (OSError, *ERRORS)) or is_of_driver(error)
+    is_of_statement = (sqlstate(error) or "").startswith(("22", "42"))  # invalid data, syntax or name
+    return is_of_database and not is_of_statement and is_disconnect(error)
+
+
+def has_failed_to_connect(error: BaseException) -> bool:
+    """Whether an operation has failed because its pool could not open a connection. It has then sent no statement.
+
+    The error itself does not tell: psycopg reports no SQLSTATE for a refused login, and asyncpg can raise an OSError.
+    """
+    cause = (error.__cause__ or error) if isinstance(error, QstoreError) else error
+    is_of_database = isinstance(cause, (OSError, DBAPIError)) or is_of_driver(cause) or mysql_code(cause) is not None
+    modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(cause.__traceback__))
+    return is_of_database and any(module.startswith("sqlalchemy.pool.") for module in modules)
+
+
+def is_conflict_error(error: BaseException) -> bool:
+    """Whether a server reported a deadlock or a serialization failure. The transaction can then be repeated."""
+    return sqlstate(error) in CONFLICTS or mysql_code(error) in MYSQL_CONFLICTS
+
+
+def is_busy(error: BaseException) -> bool:
+    """Whether the error is SQLITE_BUSY: another connection has a lock."""
+    return isinstance(error, sqlite3.Error) and primary_code(error) == sqlite3.SQLITE_BUSY
+
+
+def is_lock_timeout(error: Exception) -> bool:
+    """Whether the wait for one lock has timed out, so that writes to other rows can still succeed."""
+    cause = error.__cause__ or error
+    return sqlstate(cause) == "55P03" or mysql_code(cause) == MYSQL_LOCK_TIMEOUT
+
+
+def _is_lock_timeout(error: BaseException) -> bool:
+    if sqlstate(error) == "55P03" or mysql_code(error) == MYSQL_LOCK_TIMEOUT:
+        return not _has_refused_to_wait(error)
+    return is_busy(_of_driver(error))
+
+
+def _has_refused_to_wait(error: BaseException) -> bool:
+    """Whether the application has asked for an error in place of a lock. It has the code of a lock timeout."""
+    statement = getattr(error, "statement", None) or ""  # it is missing or another one for a cursor or a function
+    return bool(_ASKS_NOT_TO_WAIT.search(statement)) or _NOWAIT_ON_POSTGRESQL in str(_of_driver(error))
+
+
+def _is_disk_full(error: BaseException) -> bool:
+    return _sqlite_code(error) in DISK_FULL_CODES or sqlstate(error) == "53100" or mysql_code(error) in MYSQL_DISK_FULL
+
+
+def _is_out_of_memory(error: BaseException) -> bool:
+    return sqlstate(error) == "53200" or mysql_code(error) in MYSQL_OUT_OF_MEMORY
+
+
+def is_cancelled_statement(error: BaseException) -> bool:
+    """Whether a server has cancelled a statement, on request or after a statement timeout."""
+    return sqlstate(error) == "57014" or mysql_code(error) in MYSQL_CANCELLED
+
+
+def _is_cancelled_in_store(error: BaseException) -> bool:
+    """Whether the server has cancelled a statement of qstore. The application's statement can just be too slow."""
+    return is_cancelled_statement(error) and engine_of_store_error(error) is not None
+
+
+def is_read_only_error(error: BaseException) -> bool:
+    """Whether a server has refused a write because the session is read-only. qstore's own error counts too.
+
+    After a failover, a connection to a replica stays read-only, although a new connection would reach the primary.
+    """
+    errors = error, error.__cause__ or error
+    return any(sqlstate(raised) == "25006" or mysql_code(raised) in MYSQL_READ_ONLY for raised in errors)
+
+
+def is_refused_as_read_only(error: BaseException) -> bool:
+    """Whether a database has refused a write, because it or the connection is read-only."""
+    if mysql_code(error) in MYSQL_READ_ONLY:
+        return "secure-file-priv" not in str(_of_driver(error))  # this option refuses LOAD DATA with the same number
+    return _sqlite_code(error) == sqlite3.SQLITE_READONLY or sqlstate(error) == "25006"
+
+
+def is_write_refused(error: QstoreError) -> bool:
+    """Whether a store was not written because its database is busy, full or read-only."""
+    if not isinstance(error, BackendUnsupported):
+        return isinstance(error, (StoreBusy, StoreFull))
+    return error.__cause__ is not None and is_refused_as_read_only(error.__cause__)
+
+
+def is_of_attached_file(error: BaseException) -> bool:
+    """Whether SQLite has refused a write to a table whose name has the schema of an attached file."""
+    statement = getattr(error, "statement", None) or ""
+    return _sqlite_code(error) is not None and bool(_WRITES_TO_ATTACHED_FILE.search(statement))
+
+
+def is_refused_by_asyncpg(error: BaseException | None) -> bool:
+    """Whether asyncpg has refused a statement, because it has read that the server ends the session.
+
+    Nothing was sent, and the error has no SQLSTATE. asyncpg notices a little later that the connection is closed.
+    """
+    return type(error).__name__ == "InternalClientError" and type(error).__module__.startswith("asyncpg")
+
+
+def is_commit_outcome_unknown(error: BaseException | None) -> bool:
+    """Whether a commit that failed with this error may have taken effect, because data may have reached the disk."""
+    if isinstance(error, DBAPIError):
+        return error.connection_invalidated or is_commit_outcome_unknown(error.orig)
+    return (
+        isinstance(error, sqlite3.Error)
+        and primary_code(error) == sqlite3.SQLITE_IOERR
+        and getattr(error, "sqlite_errorcode", None) not in DISK_FULL_CODES
+    )
+
+
+def note_store_error(error: BaseException, engine: Engine) -> None:
+    """Note that a statement of qstore has raised this error of SQLAlchemy or of a driver, and on which engine."""
+    _STORE_ERRORS[error] = engine
+
+
+@contextmanager
+def noting_store_errors(engine: Engine) -> Iterator[None]:
+    """Call `note_store_error` if a block fails that runs only statements of qstore."""
+    try:
+        yield
+    except ERRORS as error:
+        note_store_error(error, engine)
+        raise
+
+
+def engine_of_store_error(error: BaseException) -> Engine | None:
+    """Return the engine that `note_store_error` has noted. None for the errors of the application's statements."""
+    return _STORE_ERRORS.get(error) if isinstance(error, ERRORS) else None
+
+
+def is_of_driver(error: BaseException | None) -> bool:
+    """Whether an error is that of a PostgreSQL driver. A `handle_error` listener can raise it without its wrapper."""
+    return type(error).__module__.startswith(("psycopg", "asyncpg", "sqlalchemy.dialects.postgresql"))
+
+
+def mysql_code(error: BaseException) -> int | None:
+    """Return the number of an error of MySQL or MariaDB, or None for any other error."""
+    orig = error.orig if isinstance(error, DBAPIError) else error
+    if type(orig).__module__.partition(".")[0] == "mariadb":
+        return getattr(orig, "errno", None) or 0
+    if orig is None or not type(orig).__module__.startswith(("pymysql", "MySQLdb", "asyncmy")):
+        return None
+    return orig.args[0] if orig.args and isinstance(orig.args[0], int) else 0
+
+
+def severity(error: BaseException) -> str | None:
+    """Return the severity that PostgreSQL reports for an error, in English, such as ERROR or PANIC."""
+    for raised in (error, error.__cause__):  # with asyncpg, SQLAlchemy wraps the driver's error
+        if (found := getattr(raised, "severity_en", None) or getattr(raised, "diag", None)) is not None:
+            return str(getattr(found, "severity_nonlocalized", found))
+    return None
+
+
+def sqlstate(error: BaseException) -> str | None:
+    """Return the SQLSTATE of an error, or None if it has none."""
+    orig = error.orig if isinstance(error, DBAPIError) else error
+    found = getattr(orig, "sqlstate", None) or getattr(orig, "pgcode", None)  # psycopg2: pgcode
+    return found if isinstance(found, str) else None
+
+
+def primary_code(error: sqlite3.Error) -> int | None:
+    """Return SQLite's primary result code. None if the driver itself raised the error."""
+    code: int | None = getattr(error, "sqlite_errorcode", None)
+    return None if code is None else code & 0xFF
+
+
+def _sqlite_code(error: BaseException) -> int | None:
+    return getattr(_of_driver(error), "sqlite_errorcode", None)
+
+
+def _of_driver(error: BaseException) -> BaseException:
+    return (error.orig if isinstance(error, DBAPIError) else None) or error
