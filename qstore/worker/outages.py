@@ -6,7 +6,7 @@ An outage passes by itself, and is no fault of the application. So it is retried
 from __future__ import annotations
 
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from sqlalchemy import Connection, Engine
@@ -14,14 +14,19 @@ from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.binds import same_database
 from qstore.backends.database.error_kinds import (
+    ERRORS,
     engine_of_store_error,
+    is_busy,
+    is_conflict_error,
+    is_disconnect,
     is_kind_of_outage,
     is_of_attached_file,
+    is_of_driver,
     is_refused_as_read_only,
 )
 from qstore.backends.database.errors import is_read_only
 from qstore.errors import BackendUnsupported, StoreBusy, StoreFull
-from qstore.worker.outcomes import ErrorClasses, Reject, is_retried, is_transient
+from qstore.worker.outcomes import ErrorClasses, Reject, Retry
 
 
 def may_retry(error: BaseException, retry_on: ErrorClasses, engine: Engine, *, has_steps: bool) -> bool:
@@ -45,6 +50,53 @@ def is_outage(error: BaseException, engine: Engine, *, follows_causes: bool) -> 
         return True
     candidates = _with_causes(error) if follows_causes else [error]
     return any(_is_known_outage(candidate, engine) for candidate in candidates)
+
+
+def is_retried(
+    error: BaseException, retry_on: ErrorClasses, is_outage: Callable[[BaseException], bool] | None = None
+) -> bool:
+    """Whether an error allows another attempt. In a group, each error must allow it.
+
+    `is_outage` accepts further errors that `retry_on` need not list.
+    """
+    if isinstance(error, retry_on):
+        return True
+    if is_outage is not None and is_outage(error):
+        return True
+    if isinstance(error, BaseExceptionGroup):
+        return all(is_retried(member, retry_on, is_outage) for member in error.exceptions)
+    return isinstance(error, (Retry, TimeoutError)) or is_transient(error)
+
+
+def is_transient(error: BaseException) -> bool:
+    """Whether an error is retried from whichever database it comes: a conflict, a lost connection, or a busy store."""
+    if isinstance(error, (StoreBusy, StoreFull)):
+        return True
+    return is_conflict(error) or is_disconnect(error)
+
+
+def is_conflict(error: BaseException) -> bool:
+    """Whether a transaction failed only because of another one, so that it can be repeated at once.
+
+    StoreBusy also stands for other causes, such as a connection that the server has ended.
+    """
+    cause: BaseException | None = error
+    if isinstance(error, StoreBusy):
+        cause = error.__cause__
+        comes_from_database = isinstance(cause, ERRORS) or is_of_driver(cause)
+        if not comes_from_database:
+            return True
+    if cause is None:
+        return False
+    if is_conflict_error(cause):
+        return True
+    driver_error = getattr(cause, "orig", None) or cause
+    return is_busy(driver_error)
+
+
+def is_unavailable(error: Exception) -> bool:
+    """Whether the cause of an error is a lock or the connection, and not the statement."""
+    return isinstance(error, (StoreBusy, OSError)) or getattr(error, "connection_invalidated", False)
 
 
 def _is_known_outage(error: BaseException, engine: Engine) -> bool:

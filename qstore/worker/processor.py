@@ -20,7 +20,8 @@ from qstore.worker.delivery import HANDLED, Delivery, Rerun, State
 from qstore.worker.events import LOST, Reporter
 from qstore.worker.executor import Executor
 from qstore.worker.logs import log
-from qstore.worker.outcomes import Crashed, GraceOver, LeaseLost, Retry, is_conflict, is_failure
+from qstore.worker.outages import is_conflict
+from qstore.worker.outcomes import Crashed, GraceOver, LeaseLost, Retry, is_failure
 from qstore.worker.runtime import Runtime, is_worker_cancelled
 from qstore.worker.sessions.attempt import Sessions
 from qstore.worker.sessions.lease import SessionLease
