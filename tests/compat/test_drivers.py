@@ -16,7 +16,7 @@ from qstore import LocalKvRepository
 from qstore.backends.database.fork import Sockets, socket_fd
 from qstore.backends.database.silence import shut_down
 from qstore.backends.database.sockets import mysql_socket
-from qstore.backends.mysql import outages
+from qstore.backends.mysql import lost_connections
 from qstore.backends.mysql.engine import note_answer, seems_alive
 from qstore.backends.postgresql.engine import _is_closed_by_server
 from qstore.backends.postgresql.listener import Listener
@@ -34,7 +34,7 @@ from tests.support import mysql, postgres
 def test_without_read_timeout_the_queries_of_the_application_have_no_time_limit(rename):
     rename("pymysql", "_read_timeout")
     engine = create_engine(mysql.with_driver(mysql.server(), "pymysql"), connect_args={"connect_timeout": 0.3})
-    outages.prepare_for_worker(engine)
+    lost_connections.prepare_for_worker(engine)
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT sleep(0.4)")) == 0
     engine.dispose()
@@ -59,9 +59,9 @@ def check_unknown_socket(connection, name):
     assert mysql_socket(driver) not in (None, -1)
     changed = Without(driver, name)
     entry: Any = SimpleNamespace(driver_connection=changed, info={})
-    outages._note_use(None, entry)
-    outages._replace_if_closed(None, entry, None)
-    assert outages.session_of(changed) == connection.scalar(text("SELECT connection_id()"))
+    lost_connections._note_use(None, entry)
+    lost_connections._replace_if_closed(None, entry, None)
+    assert lost_connections.session_of(changed) == connection.scalar(text("SELECT connection_id()"))
     used: Any = SimpleNamespace(connection=entry, info={})
     note_answer(used)
     assert not seems_alive(used)

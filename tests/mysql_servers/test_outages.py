@@ -160,7 +160,7 @@ def test_a_worker_goes_on_after_its_server_was_away(app, url, new_connections, m
         app.proxy.new_connections = new_connections
         mysql.end_sessions(url)
 
-    monkeypatch.setattr("qstore.backends.mysql.outages.CONNECT_TIMEOUT", 1)
+    monkeypatch.setattr("qstore.backends.mysql.lost_connections.CONNECT_TIMEOUT", 1)
     with app.working():
         app.check_that_it_works()
         app.run_in_call(go_away)

@@ -20,7 +20,7 @@ from qstore.backends.database.retries import RETRY_DELAYS, sleep
 from qstore.backends.database.silence import end_silent_pings
 from qstore.backends.database.transaction import Cleanup, Row, StoreContext, Transaction
 from qstore.backends.mysql.engine import connected, is_prepared, note_answer, seems_alive
-from qstore.backends.mysql.outages import RunningConnections
+from qstore.backends.mysql.lost_connections import RunningConnections
 from qstore.backends.mysql.settings import own_settings, uses_autocommit
 from qstore.backends.mysql.transaction import MySQLTransaction
 from qstore.compat.sqlalchemy import guard_level_changes, replace_connections
