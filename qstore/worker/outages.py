@@ -17,12 +17,12 @@ from qstore.backends.database.error_kinds import (
     ERRORS,
     engine_of_store_error,
     is_busy,
-    is_conflict_error,
     is_disconnect,
     is_kind_of_outage,
     is_of_attached_file,
     is_of_driver,
     is_refused_as_read_only,
+    is_server_conflict,
 )
 from qstore.backends.database.errors import is_read_only
 from qstore.errors import BackendUnsupported, StoreBusy, StoreFull
@@ -53,18 +53,18 @@ def is_outage(error: BaseException, engine: Engine, *, follows_causes: bool) -> 
 
 
 def is_retried(
-    error: BaseException, retry_on: ErrorClasses, is_outage: Callable[[BaseException], bool] | None = None
+    error: BaseException, retry_on: ErrorClasses, is_exempt: Callable[[BaseException], bool] | None = None
 ) -> bool:
     """Whether an error allows another attempt. In a group, each error must allow it.
 
-    `is_outage` accepts further errors that `retry_on` need not list.
+    `is_exempt` accepts further errors that `retry_on` need not list.
     """
     if isinstance(error, retry_on):
         return True
-    if is_outage is not None and is_outage(error):
+    if is_exempt is not None and is_exempt(error):
         return True
     if isinstance(error, BaseExceptionGroup):
-        return all(is_retried(member, retry_on, is_outage) for member in error.exceptions)
+        return all(is_retried(member, retry_on, is_exempt) for member in error.exceptions)
     return isinstance(error, (Retry, TimeoutError)) or is_transient(error)
 
 
@@ -88,14 +88,17 @@ def is_conflict(error: BaseException) -> bool:
             return True
     if cause is None:
         return False
-    if is_conflict_error(cause):
+    if is_server_conflict(cause):
         return True
     driver_error = getattr(cause, "orig", None) or cause
     return is_busy(driver_error)
 
 
 def is_unavailable(error: Exception) -> bool:
-    """Whether the cause of an error is a lock or the connection, and not the statement."""
+    """Whether the cause of an error is a lock or the connection, and not the statement.
+
+    This is for the activity store's own errors. Unlike `is_transient`, it accepts each OSError, and no full disk.
+    """
     return isinstance(error, (StoreBusy, OSError)) or getattr(error, "connection_invalidated", False)
 
 

@@ -29,7 +29,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import StoreBusy
-from qstore.backends.database.error_kinds import is_conflict_error, is_disconnect
+from qstore.backends.database.error_kinds import is_disconnect, is_server_conflict
 from tests.support import mysql, postgres
 from tests.support.conditions import PATIENCE
 from tests.support.databases import async_url
@@ -104,7 +104,7 @@ class Publisher:
         except (DBAPIError, StoreBusy) as error:
             if is_disconnect(error) or is_disconnect(error.__cause__ or error):
                 append_line(self._events, "failed connections")
-            elif isinstance(error, StoreBusy) or is_conflict_error(error):
+            elif isinstance(error, StoreBusy) or is_server_conflict(error):
                 append_line(self._events, "conflicts")
             else:
                 raise

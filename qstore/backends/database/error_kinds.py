@@ -61,10 +61,10 @@ _WRITES_TO_ATTACHED_FILE = re.compile(r'\b(INTO|UPDATE|DELETE\s+FROM)\s+"?+(?!ma
 def is_kind_of_outage(error: BaseException) -> bool:
     """Whether an error of SQLAlchemy or of a driver says that a database cannot serve a correct statement now."""
     return (
-        is_outage(error)  # a connection is lost or refused, or the pool has none
+        is_unreachable(error)  # a connection is lost or refused, or the pool has none
         or mysql_code(error) in MYSQL_TOO_MANY_CONNECTIONS
-        or is_conflict_error(error)
-        or _is_lock_timeout(error)
+        or is_server_conflict(error)
+        or _is_lock_timeout_without_nowait(error)
         or _is_disk_full(error)
         or _is_out_of_memory(error)
         or _is_cancelled_in_store(error)
@@ -84,7 +84,7 @@ def is_disconnect(error: BaseException) -> bool:
     return any(str(frame.f_globals.get("__name__")).startswith("sqlalchemy.pool.") for frame, _ in frames)
 
 
-def is_outage(error: BaseException) -> bool:
+def is_unreachable(error: BaseException) -> bool:
     """As `is_disconnect`, but not if a listener of the pool has failed, for example because it has found no tenant."""
     if mysql_code(error) is not None:
         return is_disconnect(error)
@@ -104,7 +104,7 @@ def has_failed_to_connect(error: BaseException) -> bool:
     return is_of_database and any(module.startswith("sqlalchemy.pool.") for module in modules)
 
 
-def is_conflict_error(error: BaseException) -> bool:
+def is_server_conflict(error: BaseException) -> bool:
     """Whether a server reported a deadlock or a serialization failure. The transaction can then be repeated."""
     return sqlstate(error) in CONFLICTS or mysql_code(error) in MYSQL_CONFLICTS
 
@@ -114,13 +114,17 @@ def is_busy(error: BaseException) -> bool:
     return isinstance(error, sqlite3.Error) and primary_code(error) == sqlite3.SQLITE_BUSY
 
 
-def is_lock_timeout(error: Exception) -> bool:
-    """Whether the wait for one lock has timed out, so that writes to other rows can still succeed."""
+def is_lock_timeout_or_nowait(error: Exception) -> bool:
+    """Whether the wait for one lock has timed out, so that writes to other rows can still succeed.
+
+    Only for servers. `NOWAIT` counts, and so does an error that was raised from such an error.
+    """
     cause = error.__cause__ or error
     return sqlstate(cause) == "55P03" or mysql_code(cause) == MYSQL_LOCK_TIMEOUT
 
 
-def _is_lock_timeout(error: BaseException) -> bool:
+def _is_lock_timeout_without_nowait(error: BaseException) -> bool:
+    """Whether a statement has waited for a lock in vain, also on SQLite. The cause of the error does not count."""
     if sqlstate(error) == "55P03" or mysql_code(error) == MYSQL_LOCK_TIMEOUT:
         return not _has_refused_to_wait(error)
     return is_busy(_of_driver(error))
@@ -150,7 +154,7 @@ def _is_cancelled_in_store(error: BaseException) -> bool:
     return is_cancelled_statement(error) and engine_of_store_error(error) is not None
 
 
-def is_read_only_error(error: BaseException) -> bool:
+def is_caused_by_read_only_server(error: BaseException) -> bool:
     """Whether a server has refused a write because the session is read-only. qstore's own error counts too.
 
     After a failover, a connection to a replica stays read-only, although a new connection would reach the primary.
@@ -160,7 +164,10 @@ def is_read_only_error(error: BaseException) -> bool:
 
 
 def is_refused_as_read_only(error: BaseException) -> bool:
-    """Whether a database has refused a write, because it or the connection is read-only."""
+    """Whether a database has refused a write, because it or the connection is read-only.
+
+    Unlike `is_caused_by_read_only_server`, this knows SQLite, and does not look at the cause of the error.
+    """
     if mysql_code(error) in MYSQL_READ_ONLY:
         return "secure-file-priv" not in str(_of_driver(error))  # this option refuses LOAD DATA with the same number
     return _sqlite_code(error) == sqlite3.SQLITE_READONLY or sqlstate(error) == "25006"

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
-from qstore.backends.database.error_kinds import is_outage
+from qstore.backends.database.error_kinds import is_unreachable
 from qstore.backends.database.errors import in_one_line
 
 Read = Callable[..., Any]
@@ -101,7 +101,7 @@ class Feeds:
         if feeds and not self._is_failing:
             self._is_failing = True
             _log.warning("cannot read for the subscribers that wait, and tries again: %s", in_one_line(error))
-        if not is_outage(error):
+        if not is_unreachable(error):
             for feed in feeds:
                 feed.wake_all(has_failed=True)
 

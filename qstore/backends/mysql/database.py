@@ -15,7 +15,7 @@ from typing_extensions import override
 
 from qstore.backends.database.database import EngineDatabase, Undo
 from qstore.backends.database.engine_watcher import EngineWatcher
-from qstore.backends.database.error_kinds import ERRORS, is_conflict_error
+from qstore.backends.database.error_kinds import ERRORS, is_server_conflict
 from qstore.backends.database.retries import RETRY_DELAYS, sleep
 from qstore.backends.database.silence import end_silent_pings
 from qstore.backends.database.transaction import Cleanup, Row, StoreContext, Transaction
@@ -198,7 +198,7 @@ class _Autocommit(MySQLTransaction):
 def _is_repeatable(error: Exception, attempt: _Try[Any]) -> bool:
     """Whether nothing was changed, and the same call can succeed."""
     is_disconnected = isinstance(error, DBAPIError) and error.connection_invalidated
-    return is_conflict_error(error) or (is_disconnected and not attempt.may_be_committed)
+    return is_server_conflict(error) or (is_disconnected and not attempt.may_be_committed)
 
 
 @contextmanager

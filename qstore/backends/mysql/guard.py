@@ -19,7 +19,7 @@ from qstore.backends.database.error_kinds import (
     MYSQL_CONFLICTS,
     MYSQL_LOCK_TIMEOUT,
     MYSQL_NO_SAVEPOINT,
-    is_lock_timeout,
+    is_lock_timeout_or_nowait,
     mysql_code,
 )
 from qstore.backends.mysql.server import server_of
@@ -91,7 +91,7 @@ def despite_lock_timeouts(connection: Connection, operation: Callable[..., R], *
         try:
             return operation(*args, **named)
         except StoreBusy as error:
-            if not is_lock_timeout(error):
+            if not is_lock_timeout_or_nowait(error):
                 raise
         refuse_if_rolled_back(connection)
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from sqlalchemy import Connection
 
 from qstore.backends.database.database import missing_revision_error, missing_tables_error
-from qstore.backends.database.error_kinds import ERRORS, is_conflict_error, note_store_error
+from qstore.backends.database.error_kinds import ERRORS, is_server_conflict, note_store_error
 from qstore.backends.database.errors import display_name, is_missing_table, translate
 from qstore.backends.database.transaction import StoreContext
 from qstore.backends.mysql.transaction import MySQLTransaction, all_or_nothing, run_cleanup
@@ -45,7 +45,7 @@ def run_joined(
 
 def _translate(error: Exception, connection: Connection, context: StoreContext) -> QstoreError | None:
     translated = translate(error, display_name(connection.engine))
-    if translated is not None and is_conflict_error(error):
+    if translated is not None and is_server_conflict(error):
         translated.add_note("The server has rolled back your whole transaction, with everything that was done in it.")
     if translated is None and is_missing_table(error):
         with suppress(*ERRORS):

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from typing import TypeVar, TypeVarTuple
 
-from qstore.backends.database.error_kinds import is_lock_timeout
+from qstore.backends.database.error_kinds import is_lock_timeout_or_nowait
 from qstore.backends.database.lock_waits import IDLE_TIMEOUT, KeyLocked
 from qstore.calls.limits.databases import operations_of
 from qstore.calls.limits.rules import Rule
@@ -98,7 +98,7 @@ def _wait(key: str, operation: Callable[[str, *Ts], R], *args: *Ts) -> R:
     try:
         return operation(key, *args)
     except Exception as error:
-        if isinstance(error, KeyLocked) or is_lock_timeout(error):
+        if isinstance(error, KeyLocked) or is_lock_timeout_or_nowait(error):
             _timed_out_at[key] = time.monotonic()
             _needs_warning[key] = True
         raise
@@ -122,6 +122,6 @@ def despite_locked_limit(transaction: Callable[[*Ts], R], *args: *Ts) -> R:
     try:
         return transaction(*args)
     except StoreBusy as error:
-        if not is_lock_timeout(error):
+        if not is_lock_timeout_or_nowait(error):
             raise
     return transaction(*args)

@@ -127,9 +127,9 @@ class Subscription(Generic[E]):
         except Exception as error:
             # A pool's listener that has also failed for the watcher can have an outage too, as when it fetches a token.
             can_pass = isinstance(error, (OSError, *ERRORS)) or self._watcher_has_failed
-            is_outage = isinstance(error, StoreBusy) or (can_pass and is_disconnect(error))
+            is_temporary = isinstance(error, StoreBusy) or (can_pass and is_disconnect(error))
             was_reached = self._database.engine.dialect.server_version_info is not None
-            if not (self._wait and is_outage and was_reached):
+            if not (self._wait and is_temporary and was_reached):
                 raise
             self._reads_by_itself = False
 

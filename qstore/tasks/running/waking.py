@@ -18,7 +18,7 @@ from functools import partial
 
 from sqlalchemy import Engine
 
-from qstore.backends.database.error_kinds import is_lock_timeout
+from qstore.backends.database.error_kinds import is_lock_timeout_or_nowait
 from qstore.calls.dependencies import Advanced, Dependencies
 from qstore.calls.parking import wake_in_batches
 from qstore.calls.polling import BATCH, Changes, KeyQuery, PollResult, Polls
@@ -329,6 +329,6 @@ def _collecting_lock_timeout(timeouts: list[StoreBusy]) -> Iterator[None]:
     try:
         yield
     except StoreBusy as error:
-        if not is_lock_timeout(error):
+        if not is_lock_timeout_or_nowait(error):
             raise
         timeouts.append(error)

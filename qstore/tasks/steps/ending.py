@@ -182,7 +182,7 @@ class Ending:
         """
         if not self._undos.pending or self.task_error is None:
             return None
-        is_own_retry = self._asks_for_retry() and not self._errors.is_outage(self.task_error)
+        is_own_retry = self._asks_for_retry() and not self._errors.is_caused_by_outage(self.task_error)
         if self._is_interrupted() and not is_own_retry:
             return None
         checkpoints = self._checkpoints
