@@ -11,14 +11,8 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.binds import Bind, engine_of, reading
-from qstore.backends.database.error_kinds import note_store_error
-from qstore.backends.database.errors import (
-    display_name,
-    in_one_line,
-    is_missing_table,
-    search_path_advice,
-    translating_errors,
-)
+from qstore.backends.database.error_kinds import is_missing_table, note_store_error
+from qstore.backends.database.errors import display_name, in_one_line, search_path_advice, translating_errors
 from qstore.calls.rows import Rows, rows_of
 from qstore.common.clock import Clock
 from qstore.errors import FormatError

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from sqlalchemy import Connection, inspect, text
 from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.error_kinds import mysql_code
-from qstore.backends.database.errors import BUSY_TIMEOUT, is_missing_table
+from qstore.backends.database.error_kinds import MYSQL_INVALID_VIEW, MYSQL_TABLE_DENIED, is_missing_table, mysql_code
+from qstore.backends.database.errors import BUSY_TIMEOUT
 from qstore.discovery import StoreLocation
 from qstore.explore.sql_views import NAMES
 from qstore.formats.naming import MYSQL
@@ -56,9 +56,6 @@ _RUN_AS_INVOKER = text("""
 
 _RESTORE_OPTIONS = "DO $$ BEGIN EXECUTE current_setting('qstore.view_options'); END $$"
 
-_MYSQL_INVALID_VIEW = 1356
-
-_MYSQL_DENIED = 1142
 
 _AS_WRITTEN = {"no_parameters": True}
 """The execution options with which a driver leaves the percent signs of a statement alone."""
@@ -116,7 +113,7 @@ def _words_in(connection: Connection, view: str, schema: str | None) -> set[str]
     try:
         definition = inspect(connection).get_view_definition(view, schema)
     except DBAPIError as error:
-        if mysql_code(error) == _MYSQL_DENIED:
+        if mysql_code(error) == MYSQL_TABLE_DENIED:
             return None
         raise
     return set(re.findall(r"\w+", definition.lower()))
@@ -126,7 +123,7 @@ def _lacks_table(connection: Connection, view: str) -> bool:
     try:
         connection.exec_driver_sql(f"SELECT 1 FROM {view} LIMIT 0").all()
     except DBAPIError as error:
-        if is_missing_table(error) or mysql_code(error) == _MYSQL_INVALID_VIEW:
+        if is_missing_table(error) or mysql_code(error) == MYSQL_INVALID_VIEW:
             return True
         raise
     return False

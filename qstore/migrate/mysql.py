@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from sqlalchemy import Connection, Dialect, Table, text
 from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.error_kinds import mysql_code
+from qstore.backends.database.error_kinds import MYSQL_TRANSACTION_IN_PROGRESS, mysql_code
 from qstore.backends.database.errors import display_name
 from qstore.backends.mysql.engine import check_driver
 from qstore.backends.mysql.server import check_tables, server_of
@@ -23,8 +23,6 @@ LOCK_WAIT = 60
 _LOCK_NAME = "concat('qstore:upgrade:', crc32(lower(coalesce(:schema, database(), ''))))"
 _LOCK = text(f"SELECT get_lock({_LOCK_NAME}, :seconds)")
 _UNLOCK = text(f"DO release_lock({_LOCK_NAME})")
-
-_TRANSACTION_IN_PROGRESS = 1568
 
 
 @contextmanager
@@ -82,7 +80,7 @@ def _has_open_transaction(connection: Connection) -> bool:
     try:
         connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")  # only for the next transaction
     except DBAPIError as error:
-        if mysql_code(error) != _TRANSACTION_IN_PROGRESS:
+        if mysql_code(error) != MYSQL_TRANSACTION_IN_PROGRESS:
             raise
         return True
     return False

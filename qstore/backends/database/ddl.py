@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from sqlalchemy import Connection, Dialect
 from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.error_kinds import mysql_code
+from qstore.backends.database.error_kinds import MYSQL_DUPLICATE_COLUMN, MYSQL_DUPLICATE_INDEX, mysql_code
 from qstore.formats.naming import MYSQL
 
-_EXISTS_ALREADY = (1060, 1061)
+_EXISTS_ALREADY = (MYSQL_DUPLICATE_COLUMN, MYSQL_DUPLICATE_INDEX)
 """MySQL's errors for a column and for an index. It has no IF NOT EXISTS for them."""
 
 

@@ -14,6 +14,8 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from qstore.errors import BackendUnsupported, QstoreError, StoreBusy, StoreFull
 
+# The result codes of SQLite, which have names in `sqlite3`
+
 DISK_FULL_CODES = (
     sqlite3.SQLITE_FULL,
     sqlite3.SQLITE_IOERR_WRITE,
@@ -22,15 +24,62 @@ DISK_FULL_CODES = (
 )
 """The result codes if a disk is full, or a limit of the file size is reached."""
 
-CONFLICTS = ("40001", "40P01")
-"""The SQLSTATEs of a serialization failure and a deadlock."""
+# The SQLSTATEs of PostgreSQL, with the names of its manual
 
-MYSQL_CONFLICTS = (1213, 1020)
+UNIQUE_VIOLATION = "23505"
+READ_ONLY_SQL_TRANSACTION = "25006"
+IDLE_IN_TRANSACTION_SESSION_TIMEOUT = "25P03"
+SERIALIZATION_FAILURE = "40001"
+DEADLOCK_DETECTED = "40P01"
+INSUFFICIENT_PRIVILEGE = "42501"
+DUPLICATE_COLUMN = "42701"
+UNDEFINED_COLUMN = "42703"
+DUPLICATE_OBJECT = "42710"
+UNDEFINED_TABLE = "42P01"
+DUPLICATE_TABLE = "42P07"
+DISK_FULL = "53100"
+OUT_OF_MEMORY = "53200"
+TOO_MANY_CONNECTIONS = "53300"
+LOCK_NOT_AVAILABLE = "55P03"
+QUERY_CANCELED = "57014"
+ADMIN_SHUTDOWN = "57P01"
+
+CONFLICTS = (SERIALIZATION_FAILURE, DEADLOCK_DETECTED)
+
+ALREADY_EXISTS = (DUPLICATE_TABLE, DUPLICATE_COLUMN, DUPLICATE_OBJECT, UNIQUE_VIOLATION)
+
+SESSION_ENDED = (ADMIN_SHUTDOWN, IDLE_IN_TRANSACTION_SESSION_TIMEOUT)
+"""The SQLSTATEs if the server ends a session, on request or after an idle timeout. It has rolled back its work."""
+
+DISCONNECT_PREFIXES = ("08", "57P")
+"""How a SQLSTATE begins if a connection has failed, or if the server starts or shuts down."""
+
+STATEMENT_PREFIXES = ("22", "42")
+"""How a SQLSTATE begins if a statement has invalid data, syntax or names."""
+
+# The error numbers of MySQL and MariaDB
+
+MYSQL_ROW_CHANGED = 1020
+MYSQL_DATABASE_DENIED = 1044
+MYSQL_AMBIGUOUS_COLUMN = 1052
+MYSQL_UNKNOWN_COLUMN = 1054
+MYSQL_DUPLICATE_COLUMN = 1060
+MYSQL_DUPLICATE_INDEX = 1061
+MYSQL_WRONG_NUMBER_OF_COLUMNS = 1136
+MYSQL_TABLE_DENIED = 1142
+MYSQL_NO_TABLE = 1146
+MYSQL_LOCK_TIMEOUT = 1205
+MYSQL_DEADLOCK = 1213
+MYSQL_LACKS_PRIVILEGE = 1227
+MYSQL_NO_SAVEPOINT = 1305
+MYSQL_INVALID_VIEW = 1356
+MYSQL_TRANSACTION_IN_PROGRESS = 1568
+MYSQL_CANNOT_CONNECT = 2003
+
+MYSQL_CONFLICTS = (MYSQL_DEADLOCK, MYSQL_ROW_CHANGED)
 """The error numbers of a deadlock, and of a row that has changed since the snapshot. Both end the transaction."""
 
-MYSQL_LOCK_TIMEOUT = 1205
-
-MYSQL_NO_SAVEPOINT = 1305
+MYSQL_ACCESS_DENIED = (MYSQL_DATABASE_DENIED, MYSQL_TABLE_DENIED)
 
 MYSQL_READ_ONLY = (1290, 1792, 1836)
 
@@ -43,8 +92,10 @@ MYSQL_OUT_OF_MEMORY = (1037, 1041)
 MYSQL_CANCELLED = (1317, 1969, 3024)
 """The error numbers after `KILL QUERY`, and after the statement timeouts of MariaDB and of MySQL."""
 
-MYSQL_DISCONNECTS = (1053, 1927, 2002, 2003, 2006, 2013, 4031)
+MYSQL_DISCONNECTS = (1053, 1927, 2002, MYSQL_CANNOT_CONNECT, 2006, 2013, 4031)
 """The error numbers if the server shuts down, cannot be reached, or has ended the connection."""
+
+# All databases
 
 ERRORS = (sqlite3.Error, SQLAlchemyError)
 """The errors that a statement, a transaction or the connection pool can raise."""
@@ -74,7 +125,7 @@ def is_kind_of_outage(error: BaseException) -> bool:
 
 def is_disconnect(error: BaseException) -> bool:
     """Whether a database has ended a connection or refused a new one, as PostgreSQL does during a restart."""
-    if getattr(error, "connection_invalidated", False) or (sqlstate(error) or "").startswith(("08", "57P")):
+    if getattr(error, "connection_invalidated", False) or (sqlstate(error) or "").startswith(DISCONNECT_PREFIXES):
         return True
     if mysql_code(error) is not None:
         return mysql_code(error) in MYSQL_DISCONNECTS
@@ -89,7 +140,7 @@ def is_unreachable(error: BaseException) -> bool:
     if mysql_code(error) is not None:
         return is_disconnect(error)
     is_of_database = isinstance(error, (OSError, *ERRORS)) or is_of_driver(error)
-    is_of_statement = (sqlstate(error) or "").startswith(("22", "42"))  # invalid data, syntax or name
+    is_of_statement = (sqlstate(error) or "").startswith(STATEMENT_PREFIXES)
     return is_of_database and not is_of_statement and is_disconnect(error)
 
 
@@ -120,12 +171,12 @@ def is_lock_timeout_or_nowait(error: Exception) -> bool:
     Only for servers. `NOWAIT` counts, and so does an error that was raised from such an error.
     """
     cause = error.__cause__ or error
-    return sqlstate(cause) == "55P03" or mysql_code(cause) == MYSQL_LOCK_TIMEOUT
+    return sqlstate(cause) == LOCK_NOT_AVAILABLE or mysql_code(cause) == MYSQL_LOCK_TIMEOUT
 
 
 def _is_lock_timeout_without_nowait(error: BaseException) -> bool:
     """Whether a statement has waited for a lock in vain, also on SQLite. The cause of the error does not count."""
-    if sqlstate(error) == "55P03" or mysql_code(error) == MYSQL_LOCK_TIMEOUT:
+    if sqlstate(error) == LOCK_NOT_AVAILABLE or mysql_code(error) == MYSQL_LOCK_TIMEOUT:
         return not _has_refused_to_wait(error)
     return is_busy(_of_driver(error))
 
@@ -137,16 +188,18 @@ def _has_refused_to_wait(error: BaseException) -> bool:
 
 
 def _is_disk_full(error: BaseException) -> bool:
-    return _sqlite_code(error) in DISK_FULL_CODES or sqlstate(error) == "53100" or mysql_code(error) in MYSQL_DISK_FULL
+    return (
+        _sqlite_code(error) in DISK_FULL_CODES or sqlstate(error) == DISK_FULL or mysql_code(error) in MYSQL_DISK_FULL
+    )
 
 
 def _is_out_of_memory(error: BaseException) -> bool:
-    return sqlstate(error) == "53200" or mysql_code(error) in MYSQL_OUT_OF_MEMORY
+    return sqlstate(error) == OUT_OF_MEMORY or mysql_code(error) in MYSQL_OUT_OF_MEMORY
 
 
 def is_cancelled_statement(error: BaseException) -> bool:
     """Whether a server has cancelled a statement, on request or after a statement timeout."""
-    return sqlstate(error) == "57014" or mysql_code(error) in MYSQL_CANCELLED
+    return sqlstate(error) == QUERY_CANCELED or mysql_code(error) in MYSQL_CANCELLED
 
 
 def _is_cancelled_in_store(error: BaseException) -> bool:
@@ -160,7 +213,9 @@ def is_caused_by_read_only_server(error: BaseException) -> bool:
     After a failover, a connection to a replica stays read-only, although a new connection would reach the primary.
     """
     errors = error, error.__cause__ or error
-    return any(sqlstate(raised) == "25006" or mysql_code(raised) in MYSQL_READ_ONLY for raised in errors)
+    return any(
+        sqlstate(raised) == READ_ONLY_SQL_TRANSACTION or mysql_code(raised) in MYSQL_READ_ONLY for raised in errors
+    )
 
 
 def is_refused_as_read_only(error: BaseException) -> bool:
@@ -170,7 +225,7 @@ def is_refused_as_read_only(error: BaseException) -> bool:
     """
     if mysql_code(error) in MYSQL_READ_ONLY:
         return "secure-file-priv" not in str(_of_driver(error))  # this option refuses LOAD DATA with the same number
-    return _sqlite_code(error) == sqlite3.SQLITE_READONLY or sqlstate(error) == "25006"
+    return _sqlite_code(error) == sqlite3.SQLITE_READONLY or sqlstate(error) == READ_ONLY_SQL_TRANSACTION
 
 
 def is_write_refused(error: QstoreError) -> bool:
@@ -178,6 +233,12 @@ def is_write_refused(error: QstoreError) -> bool:
     if not isinstance(error, BackendUnsupported):
         return isinstance(error, (StoreBusy, StoreFull))
     return error.__cause__ is not None and is_refused_as_read_only(error.__cause__)
+
+
+def is_missing_table(error: BaseException) -> bool:
+    """Whether a statement has failed because one of its tables does not exist."""
+    is_missing_on_server = sqlstate(error) == UNDEFINED_TABLE or mysql_code(error) == MYSQL_NO_TABLE
+    return is_missing_on_server or "no such table" in str(_of_driver(error))
 
 
 def is_of_attached_file(error: BaseException) -> bool:

@@ -9,8 +9,8 @@ from typing import Any, TypeVar
 from sqlalchemy import Connection
 
 from qstore.backends.database.database import missing_revision_error, missing_tables_error
-from qstore.backends.database.error_kinds import ERRORS, is_server_conflict, note_store_error
-from qstore.backends.database.errors import display_name, is_missing_table, translate
+from qstore.backends.database.error_kinds import ERRORS, is_missing_table, is_server_conflict, note_store_error
+from qstore.backends.database.errors import display_name, translate
 from qstore.backends.database.transaction import StoreContext
 from qstore.backends.mysql.transaction import MySQLTransaction, all_or_nothing, run_cleanup
 from qstore.errors import QstoreError

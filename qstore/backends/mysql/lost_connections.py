@@ -12,6 +12,7 @@ from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry
 
+from qstore.backends.database.error_kinds import MYSQL_CANNOT_CONNECT
 from qstore.backends.database.silence import shut_down
 from qstore.backends.database.sockets import has_input, mysql_socket
 from qstore.backends.mysql.guard import note_rollbacks
@@ -24,7 +25,6 @@ from qstore.compat.sqlalchemy import await_only, greenlet_spawn, guard_level_cha
 CONNECT_TIMEOUT = 30
 """Seconds for which a new connection waits for the server's greeting. Most drivers limit only the TCP handshake."""
 
-_CANNOT_CONNECT = 2003
 _WAS_USED = "qstore_was_used"
 
 
@@ -116,5 +116,6 @@ async def _connect_async(dialect: Dialect, arguments: list[Any], named: dict[str
     finally:
         is_late = connecting.cancel()
     if is_late:
-        raise dialect.loaded_dbapi.OperationalError(_CANNOT_CONNECT, f"the server has not answered for {seconds:g} s")
+        message = f"the server has not answered for {seconds:g} s"
+        raise dialect.loaded_dbapi.OperationalError(MYSQL_CANNOT_CONNECT, message)
     return connecting.result()

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from sqlalchemy import Connection, text
 from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.error_kinds import mysql_code
+from qstore.backends.database.error_kinds import MYSQL_LACKS_PRIVILEGE, mysql_code
 from qstore.backends.database.errors import display_name
 from qstore.backends.mysql.server import check_tables, server_of
 from qstore.discovery import StoreLocation
@@ -21,7 +21,6 @@ HINTS = ("repeatable read", "small packets")
 SMALL_PACKET = 16 * 2**20
 """Bytes: `doctor` reports a `max_allowed_packet` below this one, which is MariaDB's default."""
 
-_LACKS_PRIVILEGE = 1227
 
 # `trx_started` is in the time zone of the server's machine.
 _OPEN_TRANSACTIONS = text("""
@@ -89,7 +88,7 @@ def _open_transactions(connection: Connection) -> Iterator[str]:
     try:
         rows = connection.execute(_OPEN_TRANSACTIONS, {"long": LONG}).all()
     except DBAPIError as error:
-        if mysql_code(error) == _LACKS_PRIVILEGE:  # only PROCESS shows transactions
+        if mysql_code(error) == MYSQL_LACKS_PRIVILEGE:  # only PROCESS shows transactions
             return
         raise
     for id, age in rows:

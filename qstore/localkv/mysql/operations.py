@@ -13,7 +13,12 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 from uuid import uuid4
 
-from qstore.backends.database.error_kinds import mysql_code
+from qstore.backends.database.error_kinds import (
+    MYSQL_AMBIGUOUS_COLUMN,
+    MYSQL_UNKNOWN_COLUMN,
+    MYSQL_WRONG_NUMBER_OF_COLUMNS,
+    mysql_code,
+)
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.mysql.sql import in_parts, listed
 from qstore.backends.mysql.transaction import on_mysql
@@ -34,10 +39,6 @@ from qstore.localkv.interface import (
 )
 from qstore.localkv.mysql import statements
 from qstore.localkv.sweep import units_to_sweep
-
-WRONG_NUMBER_OF_COLUMNS = 1136
-UNKNOWN_COLUMN = 1054
-AMBIGUOUS_COLUMN = 1052
 
 
 class Stored(NamedTuple):
@@ -82,7 +83,7 @@ def has_versions(tx: Transaction) -> bool:
 
 def is_of_other_format(error: Exception, _is_v2: bool) -> bool:
     """Whether a statement has failed because `is_v2` was wrong. The error undoes only that statement."""
-    return mysql_code(error) in (WRONG_NUMBER_OF_COLUMNS, UNKNOWN_COLUMN, AMBIGUOUS_COLUMN)
+    return mysql_code(error) in (MYSQL_WRONG_NUMBER_OF_COLUMNS, MYSQL_UNKNOWN_COLUMN, MYSQL_AMBIGUOUS_COLUMN)
 
 
 def get(tx: Transaction, key: str) -> bytes | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from qstore.backends.database.error_kinds import sqlstate
+from qstore.backends.database.error_kinds import UNDEFINED_COLUMN, sqlstate
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import Statement
 from qstore.common.validation import check_text
@@ -22,8 +22,6 @@ from qstore.localkv.interface import (
 )
 from qstore.localkv.postgresql import statements
 from qstore.localkv.sweep import units_to_sweep
-
-UNDEFINED_COLUMN = "42703"
 
 
 def has_versions(tx: Transaction) -> bool:
