@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -91,10 +92,15 @@ def test_writer_whose_time_slice_is_over_lets_a_waiting_process_go_first(
     assert not lock.try_begin(connection.execute)
 
 
-def test_writer_passes_a_stopped_process_at_the_front_of_the_line(path: Path, connection: sqlite3.Connection) -> None:
+def test_writer_passes_a_stopped_process_at_the_front_of_the_line(
+    path: Path, connection: sqlite3.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sleeps = list[float]()
+    monkeypatch.setattr(lock_queue, "time", Mock(monotonic=lambda: sum(sleeps), sleep=sleeps.append))
     other_process_waits(path)
     LockQueue(str(path)).begin(connection.execute, timeout=5)
     assert connection.in_transaction
+    assert sum(sleeps) == pytest.approx(lock_queue.QUEUE_TIMEOUT, abs=0.01)
 
 
 @pytest.mark.parametrize("mode", [0o600, 0o660])

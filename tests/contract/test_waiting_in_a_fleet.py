@@ -34,6 +34,8 @@ class Fleet:
     engine: Engine
     threads: ThreadPoolExecutor
     polls: int = 0
+    next_poll_in: float = 0
+    """The seconds until the next poll, as the latest poll has returned them."""
     wakes: int = 0
     steals_from: str | None = None
 
@@ -110,7 +112,8 @@ def fleet(request, tmp_path, monkeypatch):
 
         def counted_poll(watcher, calls):
             fleet.polls += 1
-            return poll(watcher, calls)
+            fleet.next_poll_in = poll(watcher, calls)
+            return fleet.next_poll_in
 
         monkeypatch.setattr(WaitingCall, "wake", wake_after_rival)
         monkeypatch.setattr(Watcher, "_poll", counted_poll)
@@ -130,6 +133,14 @@ def test_a_losing_watcher_pauses_and_takes_over_after_its_pause(fleet, name):
         fleet.cooldown(name)._pauses_until = 0  # the pause is over
         fleet.watcher.wake()
         assert len(result.result()) == 1
+
+
+def test_a_watcher_polls_again_when_its_pause_ends(fleet, monkeypatch):
+    with fleet.waiting("mails"):
+        fleet.lose_races("mails")
+        monkeypatch.setattr(type(fleet.watcher), "slow_poll", 2 * HOUR)
+        fleet.pass_poll()
+        assert fleet.next_poll_in <= HOUR
 
 
 def test_one_successful_claim_ends_the_pauses_for_the_other_calls_too(fleet):

@@ -177,6 +177,20 @@ def test_a_stop_ends_a_gap(process: Process) -> None:
     assert process.wait() == pytest.approx(gaps.PROBE_INTERVAL)
 
 
+def test_a_turn_begins_with_a_gap_only_if_one_is_due(process: Process) -> None:
+    process.gaps.wait_for_turn("first", Mock())
+    process.gaps.end("first")
+    assert process.probe.call_count == 0
+
+    process.make_gap_due()
+    process.gaps.wait_for_turn("second", Mock())
+    process.gaps.end("second")
+    assert process.probe.call_count == gaps.PROBES
+
+    process.gaps.wait_for_turn("third", Mock())
+    assert process.probe.call_count == gaps.PROBES, "one gap is enough for a period"
+
+
 def test_a_turn_waits_for_the_previous_one_but_not_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Process, "new_wakeup", lambda process: Mock(wait=process.pause))
     process = Process(monkeypatch)
