@@ -141,14 +141,16 @@ plugins:
             docstring_options:  # docstrings list the keys of `**options` as arguments, which no signature has
               warn_missing_types: false
               warn_unknown_params: false
+            extensions: [docs/signatures.py]
             filters: ["!^_"]
             heading_level: 3
             inherited_members: true
             members_order: source
             merge_init_into_class: true
+            overloads_only: true
             separate_signature: true
             show_bases: false
-            show_overloads: false
+            show_overloads: true
             show_root_heading: true
             show_root_full_path: false
             show_signature_annotations: true

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import html
 import re
 import subprocess
 import sys
@@ -37,8 +38,14 @@ def test_a_page_shows_each_picture() -> None:
     assert [file.name for file in (DOCS / "images").iterdir() if f"images/{file.name})" not in text] == []
 
 
+def signatures_in(page: Path) -> list[str]:
+    """Return the signatures on a page of the built site."""
+    blocks = re.findall(r'(?s)<div class="[^"]*doc-signature[^"]*">(.*?)</div>', text_of(page))
+    return [html.unescape(re.sub(r"<[^>]+>", "", block)).strip() for block in blocks]
+
+
 @pytest.mark.slow
-def test_the_site_builds_without_warnings(tmp_path: Path) -> None:
+def test_the_site_builds_without_warnings_and_shows_real_types(tmp_path: Path) -> None:
     pytest.importorskip("mkdocs", reason="the extra docs contains mkdocs")
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
@@ -46,6 +53,17 @@ def test_the_site_builds_without_warnings(tmp_path: Path) -> None:
     assert "The following pages exist in the docs directory, but are not included" not in done.stderr
     loaded = re.compile(r'<(?:script|link|img)[^>]+(?:src|href)="?https?://')
     assert [page for page in tmp_path.rglob("*.html") if loaded.search(text_of(page))] == []
+
+    signatures = [signature for page in tmp_path.glob("api/*/index.html") for signature in signatures_in(page)]
+    assert "status(bind: Bind, call: AnyCall) -> CallStatus | None" in signatures
+    assert sum(signature.startswith("Worker(") for signature in signatures) == 2, "with and without a session"
+    assert any("*args: P.args" in signature for signature in signatures)
+    assert [signature for signature in signatures if "AsyncBind" in signature] == []
+    returning_any = [signature.partition("(")[0] for signature in signatures if signature.endswith("-> Any")]
+    assert returning_any == ["wait", "wait_async"]  # they return the value of a signal, which can be anything
+    twin = "If <code>bind</code> is async, this method returns"
+    assert f"{twin} a coroutine" in text_of(tmp_path / "api/tasks/index.html")
+    assert f"{twin} an <code>AsyncLocalKvRepository</code>" in text_of(tmp_path / "api/stores/index.html")
 
 
 def test_excerpts_are_from_code_that_runs() -> None:
