@@ -7,7 +7,8 @@ from functools import lru_cache
 from typing import Any
 
 from qstore.backends.database.transaction import Transaction
-from qstore.backends.database.watcher import EndableWait, Wait, seconds_until_due
+from qstore.backends.database.waits import EndableWait, Wait
+from qstore.backends.database.watcher import seconds_until_due
 from qstore.backends.sql import Statement
 from qstore.repository import AsyncRepository, Repository
 from qstore.repository.connections import _sync_of

@@ -19,7 +19,8 @@ from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import AsyncLocalQueueRepository, LocalQueueRepository, migrate
-from qstore.backends.database.watcher import EndableWait, Watcher, _watchers
+from qstore.backends.database.waits import EndableWait
+from qstore.backends.database.watcher import Watcher, _watchers
 from qstore.backends.sqlite.watcher import DataVersionWatcher
 from tests.support.backends import MOUNTED
 from tests.support.cancelling import GUARD, Tracing

@@ -13,7 +13,8 @@ from sqlalchemy import Engine, MetaData
 
 import qstore
 from qstore.backends.database import cooldown
-from qstore.backends.database.watcher import EndableWait, WaitingCall, Watcher
+from qstore.backends.database.waits import EndableWait, WaitingCall
+from qstore.backends.database.watcher import Watcher
 from qstore.queues.watching import watch
 from tests.support.conditions import wait_until
 from tests.support.databases import empty_database

@@ -19,7 +19,8 @@ from sqlalchemy import URL
 from sqlalchemy.orm import Session
 
 from qstore import AsyncTransportRepository, Event, FormatError, TransportRepository
-from qstore.backends.database.watcher import WaitingCall, Watcher
+from qstore.backends.database.waits import WaitingCall
+from qstore.backends.database.watcher import Watcher
 from tests.contract.waiting import LONG, Queue, each_queue, waits
 from tests.support import postgres
 from tests.support.backends import MOUNTED, Backend, HostBackend, backend_of, parameters

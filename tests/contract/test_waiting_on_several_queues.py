@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import Engine, create_engine, text
 
 from qstore import Event, LocalQueueRepository, Naming, TransportRepository, migrate, open_engine
-from qstore.backends.database.watcher import EndableWait
+from qstore.backends.database.waits import EndableWait
 from tests.support import postgres
 from tests.support.marks import POSTGRESQL
 

@@ -10,7 +10,8 @@ from unittest.mock import patch
 import pytest
 
 from qstore import Event
-from qstore.backends.database.watcher import WaitingCall, Watcher
+from qstore.backends.database.waits import WaitingCall
+from qstore.backends.database.watcher import Watcher
 from tests.support.backends import Backend
 from tests.support.conditions import wait_until
 

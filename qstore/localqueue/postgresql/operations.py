@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from qstore.backends.database.transaction import Row, Transaction
-from qstore.backends.database.watcher import Available, FirstDue
+from qstore.backends.database.waits import Available, FirstDue
 from qstore.backends.postgresql.isolation import is_snapshot_isolated
 from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, AckInsert, Statement
 from qstore.localqueue.interface import Receipt, gone_error, not_held_error, stale_receipt_error

@@ -11,7 +11,7 @@ import os
 from collections.abc import Sequence
 
 from qstore.backends.database.transaction import Row, Transaction
-from qstore.backends.database.watcher import Available, FirstDue
+from qstore.backends.database.waits import Available, FirstDue
 from qstore.backends.sql import READ_SCHEMA_VERSION, Statement
 from qstore.common.clock import milliseconds
 from qstore.errors import FormatError

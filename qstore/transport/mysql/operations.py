@@ -16,7 +16,7 @@ from pydantic import TypeAdapter
 
 from qstore.backends.database.cooldown import note_send
 from qstore.backends.database.transaction import Row, Transaction
-from qstore.backends.database.watcher import Available, FirstDue
+from qstore.backends.database.waits import Available, FirstDue
 from qstore.backends.mysql.sql import in_parts, listed
 from qstore.backends.mysql.transaction import on_mysql
 from qstore.errors import StaleLease

@@ -20,7 +20,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from qstore.backends.database.transaction import Row, Transaction
-from qstore.backends.database.watcher import Available, FirstDue
+from qstore.backends.database.waits import Available, FirstDue
 from qstore.backends.sql import (
     LIMIT_LOCK_WAIT,
     LOCK_TIMEOUT,

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pydantic import TypeAdapter
 
 from qstore.backends.database.transaction import Transaction
-from qstore.backends.database.watcher import Available, FirstDue
+from qstore.backends.database.waits import Available, FirstDue
 from qstore.backends.sql import READ_SCHEMA_VERSION, Statement
 from qstore.formats import TRANSPORT
 from qstore.queues import states
