@@ -165,7 +165,7 @@ class MountedStores:
                 of your transaction. With an async bind, you get an `AsyncTransportRepository`.
             name: One of `ordered_queues`. By default, the transport without a name.
             event_type: The type of the events: any type that pydantic supports, or a `TypeAdapter`.
-            clock: A function that returns epoch seconds, in place of `time.time`. PostgreSQL refuses it.
+            clock: A function that returns epoch seconds, in place of `time.time`. Only SQLite accepts it.
 
         Raises:
             InvalidInput: This transport is not mounted, or `bind` is not a bind of SQLAlchemy.
