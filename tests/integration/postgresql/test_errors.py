@@ -26,7 +26,7 @@ from qstore import (
     TransportRepository,
     open_engine,
 )
-from qstore.backends.database import errors as results
+from qstore.backends.database.error_kinds import severity
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 
@@ -133,13 +133,13 @@ def test_a_panic_of_a_full_server_raises_the_drivers_error_because_the_outcome_i
 ) -> None:
     """A server panics if it has no space for its log, for example in a commit. The SQLSTATE is also 53100."""
     refuse(url, "53100")
-    told, real = [], results.severity
+    told = []
 
     def panic(error: BaseException) -> str:
-        told.append(real(error))
+        told.append(severity(error))
         return "PANIC"
 
-    monkeypatch.setattr(results, "severity", panic)
+    monkeypatch.setattr("qstore.backends.database.errors.severity", panic)
     error = outcome(url, driver, put)
     assert isinstance(error, DBAPIError)
     assert told == ["ERROR"]
