@@ -138,6 +138,13 @@ def test_an_error_from_an_outage_of_a_server_starts_no_fallback(app, kind):
     assert run_workflow(app, wrapped(lambda session: fail(session.connection(), kind))) == RETRIED
 
 
+@pytest.mark.parametrize("app", [MYSQL], indirect=True)
+def test_an_error_from_a_read_only_schema_starts_no_fallback(app):
+    """MySQL has a number of its own for `ALTER DATABASE … READ ONLY = 1`, which MariaDB lacks."""
+    write = text("SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 3989, MESSAGE_TEXT = 'Schema is in read only mode.'")
+    assert run_workflow(app, lambda session: session.execute(write)) == RETRIED
+
+
 @pytest.mark.parametrize("app", ["sqlite"], indirect=True)
 @pytest.mark.parametrize("kind", ["read-only", "full disk"])
 def test_an_error_from_an_outage_of_sqlite_starts_no_fallback(app, kind):
