@@ -194,6 +194,18 @@ def test_an_error_from_a_lost_connection_starts_no_fallback(app):
     assert run_workflow(app, wrapped(lose_and_notice)) == RETRIED
 
 
+@pytest.mark.parametrize("app", [MYSQL], indirect=True)
+@pytest.mark.parametrize("state", ["08S01", "HY000"])
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_galera_node_that_is_not_ready_starts_no_fallback(app, state, is_wrapped):
+    """Galera sends the SQLSTATE 08S01, but mysqlclient does not report it. So the number alone must suffice."""
+
+    def write(session):
+        session.execute(text(f"SIGNAL SQLSTATE '{state}' SET MYSQL_ERRNO = 1047, MESSAGE_TEXT = 'WSREP is not ready'"))
+
+    assert run_workflow(app, wrapped(write) if is_wrapped else write) == RETRIED
+
+
 @pytest.mark.parametrize("app", ["sqlite"], indirect=True)
 def test_an_error_from_an_empty_pool_starts_no_fallback(app, engine_for):
     small = engine_for(app.engine.url, poolclass=QueuePool, pool_size=1, max_overflow=0, pool_timeout=0.001)

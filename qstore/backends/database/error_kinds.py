@@ -93,8 +93,8 @@ MYSQL_OUT_OF_MEMORY = (1037, 1041)
 MYSQL_CANCELLED = (1317, 1969, 3024)
 """The error numbers after `KILL QUERY`, and after the statement timeouts of MariaDB and of MySQL."""
 
-MYSQL_DISCONNECTS = (1053, 1927, 2002, MYSQL_CANNOT_CONNECT, 2006, 2013, 4031)
-"""The error numbers if the server shuts down, cannot be reached, or has ended the connection."""
+MYSQL_DISCONNECTS = (1047, 1053, 1927, 2002, MYSQL_CANNOT_CONNECT, 2006, 2013, 4031)
+"""The error numbers if a Galera node is not ready, or a server shuts down, is unreachable or ends the connection."""
 
 # All databases
 
