@@ -18,6 +18,7 @@ from tests.support.application import Note, message
 from tests.support.database_errors import fail, failing_statement, pragma
 from tests.support.databases import empty_database
 from tests.support.marks import MYSQL, POSTGRESQL
+from tests.support.situations import disposed
 from tests.support.workflows import state_of
 
 pytestmark = pytest.mark.slow
@@ -425,6 +426,15 @@ def test_an_error_of_another_database_must_be_listed(app, other_engine):
 @each_database
 def test_a_write_to_a_second_engine_for_reading_takes_the_fallback(app, engine_for):
     assert run_workflow(app, in_transaction_of(engine_for(app.engine.url), "read-only")) == FALLBACK
+
+
+@pytest.mark.parametrize("app", ["sqlite"], indirect=True)
+def test_a_write_to_a_store_that_was_opened_read_only_takes_the_fallback(app):
+    with disposed(qstore.open_engine(app.engine.url.database, read_only=True)) as reader:
+        kv = app.tasks.stores.localkv(reader)
+        with pytest.raises(qstore.BackendUnsupported, match="found a read-only one"):
+            kv.put("key", b"value")
+        assert run_workflow(app, lambda _: kv.put("key", b"value")) == FALLBACK
 
 
 @pytest.mark.parametrize("app", [POSTGRESQL], indirect=True)
