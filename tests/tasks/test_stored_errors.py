@@ -249,7 +249,14 @@ def test_a_class_of_a_package_that_is_only_not_imported_has_not_moved(tmp_path, 
 @pytest.mark.parametrize("module", ["pdf", "printing.pdf"])
 @pytest.mark.parametrize(
     ("source", "has_moved"),
-    [("class Jam(Exception): ...", False), ("from lazy_shop.mail import Jam", True), ("", True), (None, True)],
+    [
+        ("class Jam(Exception): ...", False),
+        ("from lazy_shop.mail import Jam", True),
+        ("Jam = type('Jam', (Exception,), {})", False),
+        ("Jam = mail.Jam", True),
+        ("", True),
+        (None, True),
+    ],
 )
 def test_a_class_has_moved_only_if_its_unimported_module_no_longer_defines_it(
     tmp_path, monkeypatch, module, source, has_moved
@@ -258,8 +265,11 @@ def test_a_class_has_moved_only_if_its_unimported_module_no_longer_defines_it(
     package.__path__ = [str(tmp_path)]
     monkeypatch.setitem(sys.modules, "lazy_shop", package)
     (tmp_path / "printing").mkdir()
-    if source is not None:
-        (tmp_path / f"{module.replace('.', '/')}.py").write_text(source)
+    path = tmp_path / module.replace(".", "/")
+    if source is None:
+        (path / "__pycache__").mkdir(parents=True)
+    else:
+        path.with_suffix(".py").write_text(source)
     stored = stored_by_earlier_code(lambda: class_in(f"lazy_shop.{module}", "Jam")("old"))
     namesake = class_in("lazy_shop.mail", "Jam")
 

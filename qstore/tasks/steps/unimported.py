@@ -31,11 +31,14 @@ def _find_submodule(module: str) -> ModuleSpec | None:
 
 
 def _may_define(spec: ModuleSpec, name: str) -> bool:
-    """Whether a module defines a name, as opposed to importing it. True if its source cannot be read."""
+    """Whether a module creates a class, as opposed to importing it. True if its source cannot be read."""
+    if spec.origin is None:  # a folder without `__init__.py`, such as a removed package whose `__pycache__` is left
+        return False
     get_source = getattr(spec.loader, "get_source", None)
     try:
         source = None if get_source is None else get_source(spec.name)
     except ImportError:
         return True
     escaped = re.escape(name)
-    return source is None or re.search(rf"\bclass\s+{escaped}\b|\b{escaped}\s*=", source) is not None
+    creation = rf"\bclass\s+{escaped}\b|\b{escaped}\s*=\s*[\w.]+\("  # a statement, or a call such as `type(…)`
+    return source is None or re.search(creation, source) is not None
