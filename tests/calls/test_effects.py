@@ -215,8 +215,30 @@ def test_a_waiter_with_another_dependency_is_announced_apart(app):
     shop = Shop(app).fill()
     warning = shop.command("cancel {payment.ref}").stderr
     later = f"{shop.calls['both'].ref}, {shop.calls['cycle 2'].ref}"
-    assert f"2 waiting calls with after= will start once no other dependency is left: {later}." in warning
+    assert f"2 waiting calls will be released once no other dependency is left: {later}." in warning
     assert "--with-waiting would cancel 9 waiting calls too." in warning
+
+
+@only_sqlite
+def test_no_effect_is_announced_for_now_that_another_dependency_holds_back(app):
+    shop = Shop(app)
+    payments = [shop.send("payment", shop.charge), shop.send("deposit", shop.charge)]
+    invoice = shop.send("invoice", shop.act, after=payments, despite_cancelled=False)
+    receipt = shop.send("receipt", shop.act, after=invoice, despite_cancelled=False)
+    shop.send("mail", shop.act, after=receipt)
+    shop.send_workflow("workflow", *payments)
+    shop.settle()
+
+    first = shop.command("cancel {payment.ref}").stderr
+    shop.settle()
+    assert not any(announced(first).values())
+    assert "4 waiting calls will be released once no other dependency is left" in first
+    assert list(shop.states().values()).count("queued") == 4
+
+    second = announced(shop.command("cancel {deposit.ref}").stderr)
+    assert second["cancelled"] == shop.refs("invoice", "receipt")
+    assert second["started"] == shop.refs("mail")
+    assert second["failed"] == shop.refs("workflow")
 
 
 @only_sqlite

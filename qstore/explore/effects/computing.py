@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from qstore.calls.stored import CallId
 from qstore.discovery import StoreLocation
@@ -15,6 +15,9 @@ from qstore.explore.effects.selection import Selection
 from qstore.explore.effects.waiters import Waiter, Waiters
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.task_queues import task_queues
+
+_Blockers = dict[CallId, set[CallId]]
+"""The dependencies that still hold a waiting call back."""
 
 
 def effects_of(
@@ -88,23 +91,38 @@ def _add_undos(effects: Effects, queue: StoreLocation, selection: Selection) -> 
 def _add_released(effects: Effects, places: Sequence[StoreLocation], ending: set[CallId], waiters: Waiters) -> None:
     """Add the calls that wait for calls that end without success, or for the strict calls that are then cancelled."""
     released = [waiter for waiter in waiters.behind(ending, through=["strict"]) if waiter.state == "waiting"]
-    effects.cancelled = [waiter.call for waiter in released if waiter.kind == "strict"]
-    effects.failing = [waiter.call for waiter in released if waiter.kind == "workflow"]
-    lenient = [waiter for waiter in released if waiter.kind in ("after", "cleanup")]
-    held_back = _held_back(places, lenient, ending.union(effects.cancelled))
-    effects.starting = [waiter.call for waiter in lenient if waiter.call not in held_back]
-    effects.starting_later = list(held_back)
+    blockers = _blockers(places, released, ending)
+    effects.cancelled = _cancelled_in_turn(released, blockers, waiters)
+    for waiter in released:
+        if blockers.get(waiter.call):
+            effects.held_back.append(waiter.call)
+        elif waiter.kind == "workflow":
+            effects.failing.append(waiter.call)
+        elif waiter.kind != "strict":
+            effects.starting.append(waiter.call)
 
 
-def _held_back(places: Sequence[StoreLocation], waiters: Iterable[Waiter], ending: set[CallId]) -> set[CallId]:
-    """Return those waiters that have a pending dependency besides the calls that are `ending`."""
-    with_others = [waiter for waiter in waiters if not ending.issuperset(waiter.dependencies)]
+def _blockers(places: Sequence[StoreLocation], released: Sequence[Waiter], ending: set[CallId]) -> _Blockers:
+    """Return the pending dependencies that some of these waiters have besides the calls that are `ending`."""
+    with_others = [waiter for waiter in released if not ending.issuperset(waiter.dependencies)]
     others = {dependency for waiter in with_others for dependency in waiter.dependencies}.difference(ending)
     pending = Selection(places).including(others)
-    held_back = set()
+    blockers: _Blockers = {}
     for waiter in with_others:
         for queue, id in waiter.dependencies:
             waits_for_retry = waiter.kind != "cleanup" and id in pending.dead[queue]
             if waits_for_retry or id in pending.messages[queue]:
-                held_back.add(waiter.call)
-    return held_back
+                blockers.setdefault(waiter.call, set()).add(CallId(queue, id))
+    return blockers
+
+
+def _cancelled_in_turn(released: Sequence[Waiter], blockers: _Blockers, waiters: Waiters) -> list[CallId]:
+    """Return the strict calls that a worker cancels, and remove each from the `blockers` of its own waiters."""
+    cancelled = [waiter.call for waiter in released if waiter.kind == "strict" and waiter.call not in blockers]
+    for call in cancelled:  # the list grows
+        for waiter in waiters.of(call):
+            if call in blockers.get(waiter.call, ()):
+                blockers[waiter.call].remove(call)
+                if waiter.kind == "strict" and not blockers[waiter.call]:
+                    cancelled.append(waiter.call)
+    return cancelled

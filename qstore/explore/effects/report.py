@@ -35,12 +35,12 @@ class Effects:
     """Whether the action is `cancel_with_waiting`."""
     starting: list[CallId] = field(default_factory=list)
     """The calls with `after=` that then wait for no other call."""
-    starting_later: list[CallId] = field(default_factory=list)
-    """The calls with `after=` that still have another dependency."""
     cancelled: list[CallId] = field(default_factory=list)
     """The calls with `despite_cancelled=False`."""
     failing: list[CallId] = field(default_factory=list)
     """The workflows in `wait_for`."""
+    held_back: list[CallId] = field(default_factory=list)
+    """The waiting calls of any kind that go on only when their other dependencies have ended."""
     running_undos: dict[CallId, list[str]] = field(default_factory=dict)
     """The steps whose undos run, by call."""
     skipped_undos: dict[CallId, list[str]] = field(default_factory=dict)
@@ -58,7 +58,7 @@ class Effects:
     @property
     def releases_calls(self) -> bool:
         """Whether a call that waits goes on in some way."""
-        return any((self.starting, self.starting_later, self.cancelled, self.failing))
+        return any((self.starting, self.cancelled, self.failing, self.held_back))
 
     def sentences(self) -> list[str]:
         """Return a text for each kind of effect. The list is empty if the action has none."""
@@ -84,13 +84,12 @@ class Effects:
             texts.append(_about(self.waiting, "waiting call", "will be cancelled too"))
         if self.starting:
             texts.append(_about(self.starting, "waiting call", "with after= will then start"))
-        if self.starting_later:
-            ending = "with after= will start once no other dependency is left"
-            texts.append(_about(self.starting_later, "waiting call", ending))
         if self.cancelled:
             texts.append(_about(self.cancelled, "waiting call", "with despite_cancelled=False will be cancelled too"))
         if self.failing:
             texts.append(_about(self.failing, "workflow", "in wait_for will get an error, and may run undos"))
+        if self.held_back:
+            texts.append(_about(self.held_back, "waiting call", "will be released once no other dependency is left"))
         return texts
 
     def _about_undone(self) -> str:
