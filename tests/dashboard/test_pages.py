@@ -229,7 +229,9 @@ def test_a_wrong_address_gets_a_clear_error_and_none_of_its_text_becomes_a_resul
     with browsing(marked.engine) as visit:
         assert "There is no queue 'post'" in visit("queue?name=post", status=404).text
         assert "expected a whole number" in visit("message?queue=mails&id=one", status=400).text
-        assert "no longer has the dead letter 2" in visit("confirm?action=redrive&queue=mails&id=2", status=404).text
+        assert (
+            "no longer has the dead call mails:2" in visit("confirm?action=redrive&queue=mails&id=2", status=404).text
+        )
         assert "call us" not in visit("?done=redrive&count=call+us").source
 
 
