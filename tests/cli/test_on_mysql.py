@@ -102,10 +102,11 @@ def test_each_link_and_each_page_leads_somewhere(place, every_link):
     pages = crawl(place, every_link=every_link)
     assert {"queue", "message", "dead-letters", "keys", "key", "confirm"} <= {it.partition("?")[0] for it in pages}
     with browsing(place) as visit:
-        for page in PAGES.keys() - {"queue", "message", "call", "task", "key", "confirm"}:
+        for page in PAGES.keys() - {"queue", "message", "call", "waiting", "task", "key", "confirm"}:
             visit(page)
         visit("task?name=welcome")
         visit("call?ref=mails:3")
+        visit("waiting?ref=mails:3")
 
 
 def test_the_actions_of_the_dashboard(place):
