@@ -106,7 +106,7 @@ def test_each_link_and_each_page_leads_somewhere(place, every_link):
             visit(page)
         visit("task?name=welcome")
         visit("call?ref=mails:3")
-        visit("waiting?ref=mails:3")
+        visit("waiting?ref=mails:1")
 
 
 def test_the_actions_of_the_dashboard(place):
