@@ -23,8 +23,8 @@ class _IndexHint(FunctionElement[Any]):
 
 
 def by_index(query: Select[Any], rows: FromClause, index: str) -> Select[Any]:
-    """Return a query that reads `rows`, the alias of a table, by an index. `index` is a quoted name."""
-    return query.prefix_with(_IndexHint(rows.c[0], literal_column(index)), dialect="mysql")
+    """Return a query that reads `rows`, the alias of a table, by an index. `index` is its unquoted name."""
+    return query.prefix_with(_IndexHint(rows.c[0], literal_column(f"`{index}`")), dialect="mysql")
 
 
 @compiles(_IndexHint)
