@@ -62,7 +62,7 @@ def engine(tmp_path):
 def test_a_schedule_without_a_worker_is_a_problem_until_a_worker_catches_up(engine):
     app = App(engine)
     with app.working():
-        pass
+        wait_until(app.view.activity.workers)  # a worker that stops before its first heartbeat leaves no record
     missed = found(engine)["missed schedule"]
     assert "the schedule 'backup' has not run since" in missed.sentence
     assert "this queue has had no worker" in missed.sentence
