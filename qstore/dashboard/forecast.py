@@ -1,4 +1,4 @@
-"""What a confirmation says about the effects of its action. `qstore.explore.effects` computes them."""
+"""The sentences of a confirmation on the effects of its action. `qstore.explore.effects` computes them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _log = logging.getLogger("qstore.dashboard")
 
 @dataclass(frozen=True)
 class WithWaiting:
-    """What happens if a cancellation includes the waiting calls. If `is_partial`, there can be more than `count`."""
+    """The effects of a cancellation with the waiting calls. If `is_partial`, there can be more than `count`."""
 
     count: int
     is_partial: bool

@@ -19,7 +19,7 @@ _ERROR_NAME = re.compile(r"(\w+\.)*([A-Z][a-z0-9]*){2,}+|(\w+\.)*(Error|Exceptio
 
 
 class Suggestions(NamedTuple):
-    """What else to try for the name of a task that has found no call."""
+    """Other searches to try if the name of a task has found no call."""
 
     task: str
     is_known: bool

@@ -42,7 +42,7 @@ _ROWS = {
     "qstore_steps_view": "a step, sleep or wait of an unfinished or dead call",
     "qstore_schedules_view": "a schedule that was made at run time",
 }
-"""What one row of each view is."""
+"""The meaning of one row, for each view."""
 
 _STORED_COLUMNS = text("""
     SELECT attname, CASE WHEN attcollation <> 0 THEN CAST(CAST(attcollation AS regcollation) AS text) END

@@ -17,7 +17,7 @@ _FIRST_WITH_HINT = (8, 0, 20)
 
 
 class _IndexHint(FunctionElement[Any]):
-    """Its arguments are any column of the table, and the name of the index."""
+    """An optimizer hint. Takes any column of the table, and the name of the index."""
 
     inherit_cache = True
 

@@ -1,4 +1,4 @@
-"""What an operator's action sets in motion. The commands and the dashboard ask here before they change calls.
+"""The effects of an operator's action. The commands and the dashboard announce them before they change calls.
 
 All `CallId`s in this package have the name under which the view shows their queue.
 """

@@ -24,7 +24,7 @@ MOST_REFS = 5
 
 @dataclass(slots=True)
 class Effects:
-    """What happens after an action, apart from the change of the chosen calls."""
+    """The consequences of an action, apart from the change of the chosen calls."""
 
     action: Action
     expiring: set[CallId] = field(default_factory=set)

@@ -132,7 +132,7 @@ class ExplainMethods(ABC):
 
 
 class _Answer(NamedTuple):
-    """What one store says about the subject of a question. `message`: its row, if the subject is a message."""
+    """One store's answer about the subject of a question. `message`: its row, if the subject is a message."""
 
     reader: Reader
     terms: Terms
