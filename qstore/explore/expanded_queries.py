@@ -20,7 +20,7 @@ from qstore.formats.naming import MYSQL
 Queries = dict[str, Callable[[Connection, int | None], str]]
 """For the name of each view, a function that returns its query for the stores as they are now.
 
-With a number, the query has only that many rows.
+With a number, the query can leave out all but that many rows.
 """
 
 _NAME = re.compile(r"\bqstore_[a-z_]+_view\b", re.IGNORECASE)
