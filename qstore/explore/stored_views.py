@@ -56,6 +56,8 @@ _RUN_AS_INVOKER = text("""
 
 _RESTORE_OPTIONS = "DO $$ BEGIN EXECUTE current_setting('qstore.view_options'); END $$"
 
+_COLLATION_OF_LITERALS = "SET NAMES utf8mb4 COLLATE utf8mb4_bin"
+"""On MySQL, the literals of a stored view keep this collation. Any other would conflict with that of some client."""
 
 _AS_WRITTEN = {"no_parameters": True}
 """The execution options with which a driver leaves the percent signs of a statement alone."""
@@ -192,7 +194,7 @@ def _script(connection: Connection, header: str, statements: Sequence[str]) -> s
         wait_for_lock = f"PRAGMA busy_timeout = {BUSY_TIMEOUT * 1000:.0f}"
         statements = [wait_for_lock, "BEGIN IMMEDIATE", *statements, "COMMIT"]
     elif connection.dialect.name in MYSQL:
-        statements = ["SET NAMES utf8mb4", *statements]
+        statements = [_COLLATION_OF_LITERALS, *statements]
     else:
         without_notices = "SET LOCAL client_min_messages = warning"  # about each view that does not exist
         statements = ["BEGIN", without_notices, *statements, "COMMIT"]

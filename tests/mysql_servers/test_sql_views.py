@@ -23,6 +23,18 @@ CLIENTS = (
 
 AS_WRITTEN = {"no_parameters": True}
 
+COMPARISONS = (
+    "= 'ready'",
+    "LIKE '%é%'",
+    "IN ('a', 'é')",
+    "= labels.a",
+    "= labels.b",
+    "= q.state",
+    "COLLATE utf8mb4_unicode_520_ci = labels.a",
+)
+
+WITH_READY_ROWS = ["qstore_queue_view", "qstore_messages_view", "qstore_groups_view"]
+
 
 def add_tasks(engine, prefix, count=1):
     """Create a mount with `count` rows in most views."""
@@ -84,10 +96,10 @@ def text_columns(engine):
     return by_view
 
 
-def refused_queries(connection, by_view):
+def refused_queries(connection, by_view, comparisons=COMPARISONS):
     refused = []
     for view, names in by_view.items():
-        for comparison in ("= 'ready'", "LIKE '%é%'", "IN ('a', 'é')", "= labels.a", "= labels.b", "= q.state"):
+        for comparison in comparisons:
             condition = " OR ".join(f"v.`{name}` {comparison}" for name in names)
             query = f"SELECT count(*) FROM {view} AS v, labels, qstore_queue_view AS q WHERE {condition}"
             try:
@@ -111,14 +123,33 @@ def test_each_text_column_on_the_engine_of_a_view_can_be_filtered_and_joined(eng
         assert refused_queries(connection, text_columns(engine)) == []
 
 
-@pytest.mark.parametrize("view", ["qstore_queue_view", "qstore_messages_view", "qstore_groups_view"])
-def test_a_state_matches_in_any_case_if_the_client_ignores_case(engine, view):
+def test_the_name_of_a_queue_meets_a_collate_clause_and_a_latin1_column(engine):
+    has_names = "queue" in text_columns(engine)["qstore_queue_view"]
+    view = "qstore_queue_view" if has_names else "qstore_attempts_view"  # the second is then empty
+    comparisons = ("= labels.a COLLATE utf8mb4_unicode_ci", "= coalesce(labels.b, v.queue)")
     with engine.connect() as connection:
-        connection.exec_driver_sql(f"SET NAMES {CLIENTS[0]}")
-        ready = connection.scalars(text(f"SELECT state FROM {view}")).all().count("ready")
-        assert ready > 0
-        for condition in ("state = 'Ready'", "state = 'READY' COLLATE utf8mb4_general_ci", "state = labels.a"):
-            assert connection.scalar(text(f"SELECT count(*) FROM {view}, labels WHERE {condition}")) == ready
+        assert refused_queries(connection, {view: ["queue"]}, comparisons) == []
+
+
+def assert_matches_ready(connection, view, condition):
+    connection.exec_driver_sql(f"SET NAMES {CLIENTS[0]}")
+    ready = connection.scalars(text(f"SELECT state FROM {view}")).all().count("ready")
+    assert ready > 0
+    assert connection.scalar(text(f"SELECT count(*) FROM {view}, labels WHERE {condition}")) == ready
+
+
+@pytest.mark.parametrize("view", WITH_READY_ROWS)
+def test_a_stored_state_takes_the_collation_of_a_column_or_a_clause(engine, view):
+    with engine.connect() as connection:
+        assert_matches_ready(connection, view, "state = upper(labels.a)")
+        assert_matches_ready(connection, view, "state = 'READY' COLLATE utf8mb4_general_ci")
+        assert_matches_ready(connection, view, "replace(state, 'ready', '✓') = '✓'")
+
+
+@pytest.mark.parametrize("view", WITH_READY_ROWS)
+def test_a_state_on_the_engine_of_a_view_takes_the_collation_of_the_client(engine, view):
+    with qstore.open_view(engine.execution_options()) as opened, opened.engine.connect() as connection:
+        assert_matches_ready(connection, view, "state = 'Ready'")
 
 
 def rows_read(connection):

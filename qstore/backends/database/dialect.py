@@ -196,14 +196,14 @@ class Dialect(ABC):
         """Return a query with constant rows. Each row is a list of values without parentheses."""
         return "VALUES " + ", ".join(f"({row})" for row in rows)
 
-    def null_of(self, type: str) -> str:
-        """Return a NULL of a type, as a column of a view."""
-        return f"CAST(NULL AS {type})"
+    def constant(self, literal: str, type: str) -> str:
+        """Return a literal or NULL with a type, as a column of a view."""
+        return f"CAST({literal} AS {type})"
 
     def empty_query(self, types: Mapping[str, str]) -> str:
         """Return a query without rows. `types` has the type of each column by its name."""
-        columns = ", ".join(f"{self.null_of(type)} AS {self.quote}{name}{self.quote}" for name, type in types.items())
-        return f"SELECT {columns} {self.no_rows}"
+        columns = (f"{self.constant('NULL', type)} AS {self.quote}{name}{self.quote}" for name, type in types.items())
+        return f"SELECT {', '.join(columns)} {self.no_rows}"
 
     def concat(self, *texts: str) -> str:
         """Return texts joined into one."""

@@ -9,7 +9,6 @@ from typing_extensions import override
 from qstore.backends.database.dialect import TimesAsParameters
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import MYSQL_MILLISECONDS, MYSQL_NOW
-from qstore.formats.mysql import BY_BYTES
 
 
 class MySQLDialect(TimesAsParameters):
@@ -95,11 +94,12 @@ class MySQLDialect(TimesAsParameters):
         return " UNION ALL ".join(f"SELECT {row}" for row in rows)
 
     @override
-    def null_of(self, type: str) -> str:
-        # A text would get the collation of the connection, which can conflict with that of a joined table.
-        if type == self.text_type:
-            return f"CAST(NULL AS CHAR CHARACTER SET utf8mb4) {BY_BYTES}"
-        return super().null_of(type)
+    def constant(self, literal: str, type: str) -> str:
+        if type != self.text_type:
+            return super().constant(literal, type)
+        # The text gets the binary collation of JSON, which conflicts with none. That of a cast would conflict with a
+        # joined column, and a COLLATE clause with one in the client's query.
+        return f"concat({literal}, left(json_array(''), 0))"
 
     @override
     def concat(self, *texts: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
 from typing import NamedTuple
 
@@ -40,10 +40,8 @@ class Reads(NamedTuple):
     """The number of bytes in the text or value `{0}`, which `{bytes}` has as bytes."""
     timestamp: str
     """Epoch microseconds as a time in an SQL view."""
-    exact_text: str = "{0}"
-    """A group id or a constant as a text in an SQL view. Its collation does not depend on the connection."""
-    word_for_clients: Callable[[str, Sequence[str]], str] | None = None
-    """Returns a column that has one of some ASCII texts, in a form that each client can compare. None if all can."""
+    group_id: str = "group_id"
+    """The group id as a text in an SQL view."""
     without_id: str = "rtrim({0}, '0123456789')"
     """The key of a topic's entry, up to and including its last colon."""
     clock: str = ""
@@ -144,15 +142,6 @@ def _sizes_on_mysql(connection: Connection, place: StoreLocation) -> tuple[int, 
     return int(connection.scalar(query, {"schema": place.naming.schema, "tables": tables}) or 0), None
 
 
-def _word_on_mysql(column: str, words: Sequence[str]) -> str:
-    """Turn a column into ASCII literals, which take the collation of whatever they are compared with.
-
-    Any fixed collation would either conflict with that of some client or table, or would not ignore case.
-    """
-    cases = " ".join(f"WHEN '{word}' THEN _ascii'{word}'" for word in words)
-    return f"CASE {column} {cases} END"
-
-
 _MYSQL = Reads(
     columns=_columns_on_mysql,
     portions=_portions_on_mysql,
@@ -161,8 +150,7 @@ _MYSQL = Reads(
     as_bytes="CAST(substr({0}, 1, {size}) AS BINARY)",
     length="octet_length({0})",
     timestamp=from_microseconds("{0}"),
-    exact_text=exact("{0}"),
-    word_for_clients=_word_on_mysql,
+    group_id=exact("group_id"),
     without_id="left({0}, char_length({0}) - char_length(substring_index({0}, ':', -1)))",
     clock=f"SELECT {MYSQL_NOW}",
     schema=f"""SELECT {MYSQL_NOW}, sum(crc32(concat(table_name, '.', column_name)))

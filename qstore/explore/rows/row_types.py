@@ -43,7 +43,7 @@ def _age(sql: Dialect, column: str, per_second: int) -> str:
 
 def no_text(sql: Dialect) -> str:
     """Return a NULL of the type text."""
-    return f"CAST(NULL AS {sql.text_type})"
+    return sql.constant("NULL", sql.text_type)
 
 
 QUEUED_STATE = Column("state", "word", states.queued)
