@@ -15,6 +15,7 @@ from qstore.explore.rows import aggregates, calls, limits, states
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import KINDS
 from tests.support import mysql
+from tests.support.conditions import wait_until
 from tests.support.mysql_views import GROUPS, KEYS, copied, fill_file, same
 
 pytestmark = pytest.mark.mysql
@@ -135,6 +136,10 @@ def test_doctor(monkeypatch):
     def kinds(target):
         return {each.kind: each.severity for each in qstore.doctor(target) if each.kind != "durability"}
 
+    def sees_the_open_transaction():
+        time.sleep(0.2)  # InnoDB refreshes its list of transactions only after 0.1 s without a reader
+        return "old snapshot" in kinds(engine)
+
     with mysql.temporary(mysql.empty_database()) as url:
         engine = create_engine(url, isolation_level="READ COMMITTED")
         qstore.migrate.upgrade(engine)
@@ -146,5 +151,6 @@ def test_doctor(monkeypatch):
         monkeypatch.setattr(checks, "LONG", -1)
         with engine.begin() as connection:
             qstore.LocalKvRepository(connection).put("k", b"")
+            wait_until(sees_the_open_transaction)
             assert kinds(engine) == {"not InnoDB": "problem", "small packets": "hint", "old snapshot": "problem"}
         engine.dispose()
