@@ -91,7 +91,7 @@ def import_(
 ) -> dict[str, int]:
     """Create stores from an exported file. Returns the number of rows of each store.
 
-    `file` is a path or a binary stream. It can be compressed with gzip, and saved as UTF-8 or UTF-16.
+    `file` is a path or a binary stream. It must be in UTF-8, and can be compressed with gzip.
     InvalidInput if the target has rows, or if the file is damaged or incomplete. Nothing is imported then. `naming`:
     how the tables are named in the database of an application. If the file has several prefixes, it chooses one of
     them. `queue`: import only the queue with this name. Formats and `warn`: as for `copy`.

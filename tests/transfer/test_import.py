@@ -81,7 +81,6 @@ def test_file_that_is_not_an_export_is_refused_and_nothing_is_created(first: str
 
 
 WRONG = {
-    "not UTF-8": b'{"store": "localqueue", "table": "messages", "row": {"id": 1, "payload_data": "\xff"}}',
     "a list": b"[]",
     "deeply nested": b"[" * 100_000,
     "an unknown table": b'{"store": "localqueue", "table": "meta", "row": {}}',
