@@ -18,10 +18,9 @@ from typing_extensions import override
 
 from qstore.contrib.keyspace import Keyspace
 from qstore.contrib.pickles import OUTDATED, note_outdated
-from qstore.errors import LockLost, StoreBusy
+from qstore.errors import InvalidInput, LockLost, StoreBusy, short_repr
 from qstore.localkv import LocalKvRepository, Lock
 from qstore.localkv.arguments import check_ttl
-from qstore.localkv.caches import eviction
 from qstore.localkv.lock_state import LOCK_PREFIX, let_expire, log
 from qstore.localkv.locks import ValueLock
 
@@ -39,6 +38,15 @@ def _unpickle(value: bytes) -> Any:
         raise CantDeserializeException from error
 
 
+def _parse_size(name: str, size: int | str) -> int:
+    """Convert text, as from a configuration file, to a number. `Keyspace` checks the number."""
+    if not isinstance(size, str):
+        return size
+    if not size.isdecimal():
+        raise InvalidInput(name, f"expected a whole number without a unit, found {short_repr(size)}")
+    return int(size)
+
+
 class QstoreBackend(BytesBackend):
     """The back end `qstore` of dogpile.cache.
 
@@ -52,13 +60,8 @@ class QstoreBackend(BytesBackend):
         # dogpile.cache requires that a back end ignores unknown arguments.
         options = {name: arguments[name] for name in _KEYSPACE_OPTIONS if name in arguments}
         for name in "pool_size", "max_size":
-            size = str(arguments.get(name))  # the arguments can be text, or be meant for another back end
-            if size.isdecimal() and int(size) > 0:
-                options[name] = int(size)
-        if arguments.get("max_size") and "max_size" not in options:
-            eviction.log.warning(
-                "the cache has no bound: expected whole bytes as max_size, found %r", arguments["max_size"]
-            )
+            if arguments.get(name) is not None:
+                options[name] = _parse_size(name, arguments[name])
         self._keys = Keyspace(prefix=arguments.get("prefix", "dogpile:"), **options)
         self._ttl = arguments.get("ttl") or None  # in the other back ends, 0 also means no expiry
         check_ttl(self._ttl)

@@ -86,6 +86,7 @@ def test_caches_that_keep_their_own_bounds_cause_no_warning(kv, tmp_path, caplog
     assert not caplog.records
 
 
-def test_dogpile_warns_of_a_max_size_that_it_ignores(kv, caplog):
-    make_region().configure("qstore", arguments={"localkv": kv, "max_size": "1MB"})
-    assert "has no bound" in caplog.text
+@pytest.mark.parametrize("max_size", ["1MB", "", 0, -1, 1.5 * MIB])
+def test_dogpile_refuses_an_invalid_max_size(kv, max_size):
+    with pytest.raises(InvalidInput, match="max_size"):
+        make_region().configure("qstore", arguments={"localkv": kv, "max_size": max_size})

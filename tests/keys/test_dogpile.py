@@ -80,8 +80,14 @@ def test_a_ttl_of_0_means_no_expiry_and_an_invalid_one_is_refused_at_once(kv):
         make_region().configure("qstore", arguments={"localkv": kv, "ttl": -1})
 
 
-@pytest.mark.parametrize("pool_size", ["10", None, 0])
-def test_a_relative_path_is_resolved_at_the_first_use_and_any_pool_size_is_accepted(tmp_path, monkeypatch, pool_size):
+@pytest.mark.parametrize("pool_size", ["ten", "0", 0, -1, 2.5])
+def test_an_invalid_pool_size_is_refused(tmp_path, pool_size):
+    with pytest.raises(InvalidInput, match="pool_size"):
+        make_region().configure("qstore", arguments={"url": tmp_path / "cache.sqlite", "pool_size": pool_size})
+
+
+@pytest.mark.parametrize("pool_size", [10, "10", None])
+def test_a_relative_path_is_resolved_at_the_first_use(tmp_path, monkeypatch, pool_size):
     (tmp_path / "later").mkdir()
     monkeypatch.chdir(tmp_path)
     region = make_region().configure("qstore", arguments={"url": "cache.sqlite", "pool_size": pool_size})
