@@ -92,6 +92,8 @@ def test_stats_and_watch_print_a_table_or_json(tmp_path: Path, clock: ManualCloc
     assert "\x1b" not in shown.stdout
     transport, kv, queue = lines("stats", tmp_path, cwd=tmp_path)[0]
     assert (transport["rows"], kv["rows"], queue["rows"]) == (8, 3, 4)
+    assert [store["name"] for store in (transport, kv, queue)] == ["transport", "localkv", "localqueue"]
+    assert [store["queue"] for store in (transport, kv, queue)] == ["transport", None, "localqueue"]
     narrow = qstore("stats", tmp_path, cwd=tmp_path, COLUMNS="80").stdout.splitlines()
     assert len(narrow) == 4
     assert narrow[0].split() == ["store", "rows", "ready", "waiting", "in", "flight", "delayed", "expired", "oldest"]

@@ -123,7 +123,7 @@ def test_a_view_covers_all_queues(place: str) -> None:
 
 def check_commands(place: str) -> None:
     [stats] = rows("stats", place)
-    assert [each.get("queue") for each in stats] == [None, *QUEUES]
+    assert [each["queue"] for each in stats] == [None, *QUEUES]
     assert [each["queue"] for each in rows("peek", place)] == ["orders", "refunds", "refunds", "mails"]
     assert [each["queue"] for each in rows("explain", place, "g")] == ["orders", "refunds"]
     assert "one of mails, mails_eu, because" in refused("send", place, "x")
@@ -169,6 +169,6 @@ def test_commands_cover_several_prefixes(tmp_path: Path) -> None:
     run("send", place, "x", "--prefix", "qstore_")  # a prefix means its own queue, and not `eu`
     [stats] = rows("stats", place)
     assert {each["queue"]: each["rows"] for each in stats} == {"localqueue": 1, "eu": 0, "mails_localqueue": 2}
-    assert "queue" not in rows("stats", place, "--prefix", "mails_")[0][0]
+    assert rows("stats", place, "--prefix", "mails_")[0][0]["queue"] == "localqueue"
     run("receive", place, "--queue", "localqueue")
     assert run("explain", place, "--queue", "localqueue").endswith(" 1 --queue localqueue\n")
