@@ -42,6 +42,7 @@ def migrating(connection: Connection, naming: Naming, *, is_callers: bool) -> It
 @contextmanager
 def locked(connection: Connection, naming: Naming) -> Iterator[None]:
     """Hold the lock for the migrations of a database. It belongs to the session, so it outlasts the commits."""
+    check_driver(connection.dialect.driver)
     server_of(connection)
     if not connection.scalar(_LOCK, {"schema": naming.schema, "seconds": LOCK_WAIT}):
         raise StoreBusy(
@@ -51,16 +52,14 @@ def locked(connection: Connection, naming: Naming) -> Iterator[None]:
     try:
         yield
         connection.exec_driver_sql("COMMIT")  # the next migration must see the marker and the version table
-    except DBAPIError:
-        check_driver(connection.dialect.driver)  # only now, because some revisions work with any driver
-        raise
     finally:
         if not connection.invalidated:
             connection.execute(_UNLOCK, {"schema": naming.schema})
 
 
 def check_stores(connection: Connection, naming: Naming, stores: Iterable[str]) -> None:
-    """Raise BackendUnsupported if the server, or a table that exists, does not suit the stores."""
+    """Raise BackendUnsupported if the driver, the server, or a table that exists does not suit the stores."""
+    check_driver(connection.dialect.driver)
     server_of(connection)
     for store in stores:
         check_tables(connection, naming.of(store, connection.dialect.name))

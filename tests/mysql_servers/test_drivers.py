@@ -3,13 +3,16 @@
 import asyncio
 import subprocess
 import sys
+from typing import Any
 
 import pytest
-from sqlalchemy import MetaData, create_engine
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
+from sqlalchemy import MetaData, create_engine, inspect
 
 import qstore
+import qstore.alembic_operations
 from qstore import BackendUnsupported, LocalKvRepository
-from qstore.backends.database import ddl
 from tests.support import mysql
 from tests.support.command import refused
 from tests.support.situations import disposed
@@ -57,17 +60,25 @@ def test_the_exit_of_a_forked_child_leaves_the_connections_of_qstores_pools_open
     subprocess.run([sys.executable, "-c", FORK, url.render_as_string(hide_password=False)], check=True)
 
 
-def test_a_migration_that_fails_with_mysqlconnector_names_the_driver_and_can_be_repeated(monkeypatch):
+def create_all(engine):
     metadata = MetaData()
-    tasks = qstore.Tasks(metadata)
+    qstore.Tasks(metadata)
+    metadata.create_all(engine)
+
+
+def run_revision(engine):
+    with engine.begin() as connection:
+        operations: Any = Operations(MigrationContext.configure(connection))
+        operations.create_qstore("localkv.v1")
+
+
+@pytest.mark.parametrize("create", [create_all, run_revision, qstore.migrate.upgrade])
+def test_mysqlconnector_is_refused_before_a_table_is_created(create, monkeypatch):
     with mysql.temporary(mysql.empty_database()) as url, disposed(create_engine(url)) as engine:
-        with monkeypatch.context() as patch:
-            patch.setattr(engine.dialect, "driver", "mysqlconnector")
-            patch.setattr(ddl, "mysql_code", lambda _: None)  # as for the errors of that driver
-            with pytest.raises(BackendUnsupported, match="found mysqlconnector"):
-                metadata.create_all(engine)
-        metadata.create_all(engine)
-        assert not qstore.migrate.check(engine, naming=tasks.stores.naming)
+        monkeypatch.setattr(engine.dialect, "driver", "mysqlconnector")
+        with pytest.raises(BackendUnsupported, match="found mysqlconnector"):
+            create(engine)
+        assert inspect(engine).get_table_names() == []
 
 
 @pytest.mark.parametrize("parameter", ["ssl-mode", "reconnect"])
