@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
-import pytest
-from sqlalchemy import URL, Engine, MetaData, NullPool, create_engine, event
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
 
+import pytest
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
+from sqlalchemy import URL, Engine, MetaData, NullPool, create_engine, event, inspect
+
+import qstore.alembic_operations  # noqa: F401  registers create_qstore
 from qstore import (
+    BackendUnsupported,
     Event,
     FormatError,
     InvalidInput,
@@ -16,6 +25,7 @@ from qstore import (
     migrate,
     mount,
 )
+from qstore.transfer import copy
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 
@@ -98,21 +108,71 @@ def test_other_connection_errors_are_not_reported_as_encoding_errors(url: URL) -
     engine.dispose()
 
 
-@pytest.mark.parametrize(("encoding", "stored"), [("LATIN1", "\\u2026"), ("UTF8", "…")])
-def test_the_reason_of_a_dead_letter_fits_the_encoding_of_an_applications_database(encoding: str, stored: str) -> None:
+@contextmanager
+def database_in(encoding: str) -> Iterator[Engine]:
     url = postgres.empty_database()
     with postgres.connect(postgres.server()) as connection:
         connection.execute(f"DROP DATABASE {url.database}")
         connection.execute(f"CREATE DATABASE {url.database} ENCODING '{encoding}' LOCALE 'C' TEMPLATE template0")
-    engine, metadata = create_engine(url, poolclass=NullPool), MetaData()
-    stores = mount(metadata)
+    try:
+        yield create_engine(url, poolclass=NullPool)
+    finally:
+        postgres.drop(url)
+
+
+def create_all(engine: Engine) -> None:
+    metadata = MetaData()
+    mount(metadata)
     metadata.create_all(engine)
-    queue, transport = stores.localqueue(engine), stores.transport(engine)
-    queue.send("order")
-    queue.dead_letter(queue.receive()[0], "…")
-    transport.publish("ada", Event(kind="placed"))
-    transport.dead_letter(transport.claim_many("worker", 1)[0], "…")
-    with engine.connect() as connection:
-        for store in ("localqueue", "transport"):
-            assert connection.exec_driver_sql(f"SELECT reason FROM qstore_{store}_dead_letters").scalar() == stored
-    postgres.drop(url)
+
+
+def create_earlier(engine: Engine) -> None:
+    """Create the stores without the check of the encoding, as `create_all` did up to 0.14.0."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("qstore.backends.database.schema._refuse_other_encoding", lambda _: None)
+        create_all(engine)
+
+
+def run_revision(engine: Engine) -> None:
+    with engine.begin() as connection:
+        operations: Any = Operations(MigrationContext.configure(connection))
+        operations.create_qstore("localkv.v1")
+
+
+def open_store(engine: Engine) -> None:
+    LocalKvRepository.open(engine.url).close()
+
+
+@pytest.mark.parametrize("create", [create_all, run_revision, open_store, migrate.upgrade])
+def test_no_store_is_created_in_a_database_that_is_not_utf8(create: Callable[[Engine], object]) -> None:
+    with database_in("LATIN1") as engine:
+        with pytest.raises(BackendUnsupported, match="encoding UTF8, found LATIN1"):
+            create(engine)
+        assert inspect(engine).get_table_names() == []
+
+
+def test_stores_that_exist_in_a_database_that_is_not_utf8_work_and_can_be_moved(tmp_path: Path) -> None:
+    with database_in("LATIN1") as engine:
+        create_earlier(engine)
+        create_all(engine)  # as at each start of an application
+        migrate.upgrade(engine)
+        with LocalKvRepository.open(engine.url) as kv:
+            kv.put("café", b"open")
+        copy(engine.url, tmp_path)
+    with LocalKvRepository.open(tmp_path) as kv:
+        assert kv.get("café") == b"open"
+
+
+@pytest.mark.parametrize(("encoding", "stored"), [("LATIN1", "\\u2026"), ("UTF8", "…")])
+def test_the_reason_of_a_dead_letter_fits_the_encoding_of_an_applications_database(encoding: str, stored: str) -> None:
+    with database_in(encoding) as engine:
+        create_earlier(engine)
+        stores = mount(MetaData())
+        queue, transport = stores.localqueue(engine), stores.transport(engine)
+        queue.send("order")
+        queue.dead_letter(queue.receive()[0], "…")
+        transport.publish("ada", Event(kind="placed"))
+        transport.dead_letter(transport.claim_many("worker", 1)[0], "…")
+        with engine.connect() as connection:
+            for store in ("localqueue", "transport"):
+                assert connection.exec_driver_sql(f"SELECT reason FROM qstore_{store}_dead_letters").scalar() == stored
