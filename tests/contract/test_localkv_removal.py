@@ -34,6 +34,7 @@ def stored_keys(backend):
 def test_pop_returns_a_live_value_once(kv, backend):
     keys = "a:live", "a:live", "a:empty", "a:expired", "absent"
     assert [kv.pop(key) for key in keys] == [b"value", None, b"", None, None]
+    assert kv.pop("absent", "default") == "default"
     assert stored_keys(backend) == []
 
 

@@ -1,4 +1,4 @@
-"""An application with a mounted transport and localqueue: `python -m tests.releases.application ACTION URL`."""
+"""An application with a mounted transport and localqueue: `python -m tests.releases.application URL`."""
 
 from __future__ import annotations
 
@@ -11,13 +11,12 @@ import qstore
 from tests.support.host_revisions import Revisions
 
 if __name__ == "__main__":
-    action, url = sys.argv[1:]
+    [url] = sys.argv[1:]
     engine, metadata = create_engine(url), MetaData()
     stores = qstore.mount(metadata, stores=["transport", "localqueue"])
-    if action == "set up":
-        revisions = Revisions(Path("revisions").resolve(), metadata)
-        revisions.autogenerate(engine)
-        revisions.upgrade(engine)
+    revisions = Revisions(Path("revisions").resolve(), metadata)
+    revisions.autogenerate(engine)
+    revisions.upgrade(engine)
     transport, queue = stores.transport(engine), stores.localqueue(engine)
     transport.publish_many([("group", qstore.Event(kind="test"))] * 2)
     queue.send_many(["one", "two"])

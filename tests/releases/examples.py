@@ -1,4 +1,7 @@
-"""The code in a release's README, its notebook and its example application."""
+"""Runs the code in a release's README, its notebook and its example application with the imported qstore.
+
+`python -m tests.releases.examples SOURCE FILE` writes the error of each example, or null, into a JSON file.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from pathlib import Path
 
 import alembic.config
 
-from tests.releases.in_process import command_line, error_of, new_directory
+from tests.releases.in_process import command_line, error_of, imported_site, new_directory
 
 
 def readme_steps(source: Path) -> Iterator[tuple[str, Callable[[], object]]]:
@@ -81,7 +84,7 @@ def shop_steps(source: Path) -> Iterator[tuple[str, Callable[[], object]]]:
         api.place_order(order, "first")
         asyncio.run(place_order())
         for _ in range(2):
-            worker.charge_next("worker", 30) if hasattr(worker, "charge_next") else worker.worker.drain()
+            worker.worker.drain()
         assert all(api.show_order(id).charged for id in ("first", "second")), "an order was not charged"
 
     shutil.copytree(source / "examples" / "orders", ".", dirs_exist_ok=True)
@@ -98,3 +101,9 @@ def examples(source: Path) -> dict[str, str | None]:
             sys.path.pop(0)
             sys.modules.pop("shop", None)
     return errors
+
+
+if __name__ == "__main__":
+    imported_site()
+    source, file = map(Path, sys.argv[1:])
+    file.write_text(json.dumps(examples(source)))

@@ -1,1 +1,0 @@
-"""What programs can see of a version of qstore."""
