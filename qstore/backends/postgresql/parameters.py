@@ -62,10 +62,10 @@ def for_asyncpg(url: URL) -> tuple[URL, dict[str, Any]]:
 
 def given_options(url: URL) -> str:
     """Return the user's options for the session: as in libpq, those of the URL, or else those of PGOPTIONS."""
-    return " ".join(url.normalized_query.get("options", ())) or inherited_options(url)
+    return " ".join(url.normalized_query.get("options", ())) or _inherited_options(url)
 
 
-def inherited_options(url: URL) -> str:
+def _inherited_options(url: URL) -> str:
     """Return PGOPTIONS if qstore has to pass it on. libpq ignores the variable, because qstore has options too."""
     return "" if "options" in url.query or is_pooled(url) else os.environ.get("PGOPTIONS", "")
 
