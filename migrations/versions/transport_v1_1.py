@@ -1,6 +1,6 @@
 """transport.v1.1: the side tables of the first release.
 
-`qstore/formats/v1_1.py` defines the tables.
+`qstore/formats/v1_1.py` names the tables.
 """
 
 from qstore.formats import TRANSPORT

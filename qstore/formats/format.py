@@ -72,14 +72,14 @@ class Schema:
         created = [match for statement in self.extras if (match := _CREATE.match(statement)) and match[2] not in keep]
         return [f"DROP {kind} IF EXISTS {names[match[2]]}" for kind in kinds for match in created if match[1] == kind]
 
-    def give_way_to(self, other: Schema, names: Names, *, keep: Collection[str] = ()) -> list[str]:
+    def give_way_to(self, other: Schema, names: Names) -> list[str]:
         """Return the statements that clear the way for the extras of the schema `other`.
 
         They drop this schema's triggers and side tables, and the added columns that `other` lacks, with their indexes.
         """
         own = FORMAT_TABLES & self.extra_columns.keys()
         columns = [(table, column) for table in sorted(own) for column in self.extra_columns[table]]
-        return self.drop_extras(names, ("TRIGGER", "TABLE"), keep=keep) + [
+        return self.drop_extras(names, ("TRIGGER", "TABLE")) + [
             f"ALTER TABLE IF EXISTS {names[table]} DROP COLUMN IF EXISTS {column}"
             for table, column in columns
             if column not in other.extra_columns.get(table, ())
