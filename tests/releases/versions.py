@@ -28,8 +28,9 @@ RELEASES = [
     "b5768e52",  # 0.11.0
     "d5dadc66",  # 0.12.0
     "1671f5e2",  # 0.13.0
+    "299be6ba",  # 0.14.0
 ]
-"""The commit of each release. All tests of this folder run for each of them."""
+"""The commit of each release. The tests of stored data run for each of them."""
 
 ROOT = Path(__file__).parents[2]
 
