@@ -18,7 +18,7 @@ class Readiness(NamedTuple):
     """The outcome for a call if a worker claimed it now, ignoring its limit.
 
     `delayed`: its dependencies have ended, but its own delay has not. `lost`: the list of its dependencies is gone.
-    `cancelled`: it was sent with `despite_cancelled=False`, and a dependency was cancelled or has expired.
+    `cancelled`: it needs the success of a dependency that was cancelled or has expired.
     """
 
     state: Literal["ready", "waiting", "delayed", "lost", "expired", "cancelled"]
