@@ -75,7 +75,8 @@ class Checkpoint(NamedTuple):
     - `failures`: how many attempts of the step have failed. 0 after the step has got new attempts.
     - `is_final`: the step has no attempt left.
     - `was_last`: the value of `is_last_attempt` when the step failed.
-    - `is_handled`: whether the task has begun a step, sleep or wait while it handled the error.
+    - `is_handled`: whether the task has begun a step, sleep or wait while it handled the error. It is false
+      once the error is forgotten, unless qstore 0.14.0 or earlier has forgotten it.
     """
 
     name: str
@@ -108,7 +109,8 @@ class Checkpoint(NamedTuple):
 BEGUN = Checkpoint("", "begun")
 """A marker row, with the empty name that no step can have. It shows that a call with a deadline has started.
 
-Its `until` is the number of attempts that no longer count, because a later attempt has finished a step.
+Its `until` is the number of attempts that no longer count, because a later attempt has finished a step. It has a
+`result` only if the call has died after a cleanup: see `cleanups`.
 """
 
 
