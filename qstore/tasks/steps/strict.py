@@ -4,7 +4,7 @@ The *place* of a step is a hash of the name of the newest step that its run had 
 step's result or error. The order of the checkpoints cannot replace it: they include the cleanups and fallbacks of
 earlier runs, and `from_step` can leave a gap among them.
 
-A step that was stored without the option has no place. It counts only if its run went on to a sleep or wait, which a
+A step that was stored without strict replay has no place. It counts only if its run went on to a sleep or wait, which a
 cleanup rarely does. The same holds for a step in an asyncio task of its own, as under `asyncio.shield`: Python does not
 show there whether the task's function is handling an error.
 """
@@ -79,7 +79,7 @@ class StrictReplay:
             self._last_wait_at = max(self._last_wait_at, previous.started_at)
         if handles_own_error:
             self._is_on_detour = True
-        if self._is_on_detour or name in stored:
+        if self._is_on_detour or not self._is_new(name):
             return
         # A run that passes a later step, sleep or wait is on the earlier path again. And if a retry has called a failed
         # step again, its new outcome can lead to other steps.
@@ -88,6 +88,12 @@ class StrictReplay:
             is_outdated = step.started_at <= passed_until
             if not is_outdated and step.name not in self._seen:
                 raise _other_path(name, step.name)
+
+    def _is_new(self, name: str) -> bool:
+        """Whether no earlier run is known to have begun this step. The step that failed last can lack a checkpoint."""
+        failure = self._checkpoints.call.step_failure
+        has_failed = failure is not None and failure.name == name
+        return not has_failed and name not in self._checkpoints.stored
 
     @cached_property
     def _steps_by_place(self) -> dict[str, list[Checkpoint]]:
@@ -135,6 +141,7 @@ def _other_path(new: str, stored: str) -> StepMisuse:
         f"strict_replay: the step {short_repr(new)} is new to this call, but an earlier run went on to"
         f" {short_repr(stored)} here. Either the code has changed: retry the call under the code that stored its steps."
         " A cancellation needs that code too, for the undos."
-        " Or the task depends on a value that it reads outside a step: retry the call in a worker whose task has"
-        " strict_replay=False, and read the value in a step in the next version of the workflow"
+        " Or the task depends on a value that it reads outside a step, as a loop over the unfinished rows does"
+        " when a shutdown interrupts it: retry the call in a worker whose task has strict_replay=False, and read the"
+        " value or the ids in a step in the next version of the workflow"
     )

@@ -20,6 +20,7 @@ from qstore.calls.ending import STORED_FOR, free_unique_keys
 from qstore.calls.parking import Parked
 from qstore.calls.polling import BATCH, Polls
 from qstore.calls.steps import Steps
+from qstore.calls.steps.runs import Runs
 from qstore.calls.steps.undos import marker_of
 from qstore.calls.stored import CallId, StoredCall
 from qstore.calls.stores import CallStores, by_queue
@@ -37,9 +38,10 @@ from qstore.tasks.running.waking import deliver_signals, wake_due
 from qstore.tasks.steps.interruptions import Park, Replay
 from qstore.tasks.testing.savepoints import Savepoints, in_each_app_context, in_place_of_zope
 from qstore.transport import Lease
+from qstore.worker.deciding import Outcome
 from qstore.worker.handler import run_on_loop, using
 from qstore.worker.message import Received
-from qstore.worker.outcomes import Dropped
+from qstore.worker.outcomes import Dropped, describe
 from qstore.worker.policy import RetryPolicy, check_retry_delay
 from qstore.worker.runtime import entered
 from qstore.worker.sessions.lock_advice import watch_lock
@@ -262,6 +264,7 @@ def _run(
     call.commit_in_test = savepoints.commit_for_worker
     call.replays_in_test = replay
     with (
+        _recording_failed_step(call),
         savepoints.in_place_of_commits(),
         in_each_app_context(session),
         in_place_of_zope(session, savepoints) as follow_zope,
@@ -303,6 +306,19 @@ def _claim(stores: CallStores, entry: _Entry) -> tuple[StoredCall, bytes | str] 
     check_ready(stores, stored, ignores_delay=True)
     stored.attempts += 1
     return stored, rows[0].payload
+
+
+@contextmanager
+def _recording_failed_step(call: RunningCall) -> Iterator[None]:
+    """As a worker does, store which step has failed. Strict replay needs that if the test drains again."""
+    try:
+        yield
+    except Exception as error:
+        if call.step_log is not None:
+            failure = call.step_log.runner.failure(Outcome("failed", error, describe(error)))
+            if failure is not None:
+                Runs(call.stores).save(call.stored, call.attempt.duration, call.stored.run_time, failure)
+        raise
 
 
 @contextmanager
