@@ -21,7 +21,6 @@ QUICK: tuple[Callable[[Facts], Iterator[Problem]], ...] = (
 """The rules that the dashboard applies for each request. Only `failures` can run a statement, if there are many."""
 
 READING: tuple[Callable[[Inquiry], Iterator[Problem]], ...] = (
-    messages.compensated_call,
     messages.dead_dependency,
     cycles.waiting_for_each_other,
     messages.blocked_group,

@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from sqlalchemy import Engine
 
+from qstore.calls.steps import cleanups
 from qstore.worker.deciding import Outcome, decide
 from qstore.worker.job import AttemptState
 from qstore.worker.outages import may_retry
-from qstore.worker.outcomes import Retry
 
 
 class Verdict(NamedTuple):
@@ -22,11 +22,10 @@ class Verdict(NamedTuple):
     """Whether the call is dead, even if the task has attempts left."""
     retries_step: bool = False
     """Whether a step is retried, even if the task has no attempts left."""
-    has_cleanup: bool = False
-    """Whether a step has run as a cleanup. Then `retry_on=()` also forbids a retry after a timeout or an outage."""
+    cleanup: str | None = None
+    """A step that has finished in the `except` or `finally` block of the error. Then the call is not retried."""
     warning_if_dead: str | None = None
-    warning_otherwise: str | None = None
-    """The warnings for the log, each as the rest of a sentence about the call."""
+    """The warning for the log, as the rest of a sentence about the call."""
 
     def outcome(self, attempt: AttemptState, error: BaseException, engine: Engine) -> Outcome:
         """Return the outcome of an attempt that has ended with an error. `engine` has the call's queue.
@@ -36,13 +35,13 @@ class Verdict(NamedTuple):
         policy = attempt.policy
         if self.is_final:
             is_retried = False
-        elif self.has_cleanup and policy.retry_on == ():
-            is_retried = attempt.has_store_failed or isinstance(error, Retry)
         else:
             is_retried = attempt.has_store_failed or may_retry(error, policy.retry_on, engine, has_steps=self.has_steps)
         if self.retries_step:
             policy = replace(policy, max_attempts=None)
         outcome = decide(error, policy, attempt.counted_attempt, may_retry=is_retried)
+        if outcome.kind == "failed" and self.cleanup is not None:
+            return Outcome("dead", error, cleanups.reason(self.cleanup, outcome.reason))
         if outcome.kind == "dead":
             return outcome._replace(warning=self.warning_if_dead)
-        return outcome._replace(warning=self.warning_otherwise)
+        return outcome
