@@ -9,7 +9,7 @@ _SENTENCES = {
     "cancel": "The application or an operator has cancelled the call.",
     "dependency": "The call needed the success of {ref}, which was cancelled or has expired.",
     "newer call": "A newer call with the same unique key has replaced the call.",
-    "deletion": "An operator has deleted or purged the call.",
+    "deletion": "The application or an operator has deleted or purged the call.",
 }
 
 

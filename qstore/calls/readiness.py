@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import math
 from typing import Literal, NamedTuple
 
 from qstore.calls.deadlines import time_left
-from qstore.calls.dependencies import Dependencies, Failure, is_lost
+from qstore.calls.dependencies import Dependencies, is_lost
+from qstore.calls.outcomes import Failure
 from qstore.calls.parking import ParkedCall
 from qstore.calls.steps import Steps
 from qstore.calls.stored import StoredCall
@@ -51,10 +51,9 @@ def readiness(stores: CallStores, call: StoredCall, now: float | None = None) ->
     if row is not None:
         if is_lost(row):
             return Readiness("lost", left)
-        pending = dependencies.pending(row)  # first, because a dependency can be cancelled between the two reads
-        failure = None
-        if row.is_strict:
-            failure = dependencies.first_failure(json.loads(row.calls or "{}"))
+        pending, failure = dependencies.examine(row)
+        if pending is not None:
+            failure = dependencies.first_failure(pending)
         if failure is not None:
             return _after_failed_dependency(stores, call, failure, left)
         if pending is not None:

@@ -5,6 +5,7 @@ On an engine, each page has a transaction of its own, so that a long scan holds 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -34,6 +35,8 @@ class Page:
     are_dead: bool
     begun: set[int]
     """The ids of the calls that have begun a step, a sleep or a wait."""
+    awaited_queues: dict[int, list[str]]
+    """By the id of each call that waits for other calls, the queues of those calls."""
     now: float
 
     def has_expired(self, call: StoredCall) -> bool:
@@ -51,6 +54,7 @@ class MountScan:
         self._clock = clock
         # A new table for each page would fill the engine's cache of compiled statements.
         self._steps = table(mount, ACTIVITY.name, "steps", "queue", "message_id")
+        self._parked = table(mount, ACTIVITY.name, "parked", "queue", "message_id", "calls")
         with connected(MountedPlace(LOCALKV.name, LOCALKV.name, mount, mount, bind)) as connection:
             schema = mount.translated(connection.get_execution_options()).schema
             tables = inspect(connection).get_table_names(schema=schema)
@@ -93,7 +97,17 @@ class MountScan:
         messages, dead_letters, *_ = rows.parts
         for part in (messages, dead_letters):
             for calls in _calls_in(queue, part):
-                yield Page(calls, part is dead_letters, self._begun_among(queue, calls), now)
+                begun = self._begun_among(queue, calls)
+                may_wait = [call.id for call in calls if call.has_dependencies or call.id in begun]
+                yield Page(calls, part is dead_letters, begun, self._awaited_queues(queue, may_wait), now)
+
+    def _awaited_queues(self, queue: MountedPlace, ids: list[int]) -> dict[int, list[str]]:
+        if not ids or not self.has_table(self._mount, ACTIVITY.name, "parked"):
+            return {}
+        parked = self._parked.c
+        is_in_page = parked.queue == queue.name, parked.message_id.between(min(ids), max(ids))
+        query = select(parked.message_id, parked.calls).where(*is_in_page, parked.calls.is_not(None))
+        return {id: list(json.loads(calls)) for id, calls in _read(queue, query)}
 
     def _begun_among(self, queue: MountedPlace, calls: list[StoredCall]) -> set[int]:
         if not calls or not self.has_table(self._mount, ACTIVITY.name, "steps"):

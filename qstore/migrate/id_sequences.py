@@ -18,6 +18,7 @@ from qstore.formats import ACTIVITY, ALL_FORMATS
 from qstore.formats.activity import LATER_TABLES_WITH_QUEUES
 from qstore.formats.format import DEAD_LETTERS
 from qstore.formats.naming import MYSQL, Naming
+from qstore.migrate import cancelled_ids
 from qstore.migrate.activity import ID_COLUMNS, mount_and_name
 
 _TABLES_WITH_IDS = ("attempts", *(table.name for table in LATER_TABLES_WITH_QUEUES))
@@ -181,6 +182,7 @@ def _highest_of_queue(connection: Connection, naming: Naming, store: str) -> int
         mount, queue = found
         for table in readable_tables_of_calls(connection, mount):
             ids.append(_highest(connection, mount.of(ACTIVITY.store, dialect)[table], "message_id", queue))
+        ids.append(cancelled_ids.highest_id(connection, mount, queue))
     return max(ids, default=0)
 
 

@@ -24,6 +24,8 @@ from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.migrate.create_all import extend_create_all
 from qstore.mounting.classes import map_classes
+from qstore.queues.repository import Deletions
+from qstore.repository import AsyncRepository
 from qstore.stores import ACTIVITY, ALL_STORES, LOCALKV, LOCALQUEUE, TRANSPORT, Store
 from qstore.transport import AsyncTransportRepository, Event, TransportRepository
 from qstore.transport.records import EventT
@@ -110,6 +112,8 @@ class MountedStores:
         self._queues: dict[str, MountedQueue] = {}
         self._contexts: dict[tuple[str, str | None], StoreContext] = {}
         """The context of each store, by its kind and the name of its queue (None if it has no name)."""
+        self._deletions: dict[str, Deletions] = {}
+        """For each queue of tasks, what records the calls that the application deletes through its repository."""
 
     def queue(self, name: str) -> MountedQueue:
         """Return the mapped classes and the naming of a queue.
@@ -170,7 +174,7 @@ class MountedStores:
         Raises:
             InvalidInput: This transport is not mounted, or `bind` is not a bind of SQLAlchemy.
         """
-        return self._repository(TRANSPORT, name, bind, clock, event_type=event_type)
+        return self._with_deletions(name, self._repository(TRANSPORT, name, bind, clock, event_type=event_type))
 
     @overload
     def localkv(self, bind: Bind, *, clock: Clock | None = None, portable: bool = False) -> LocalKvRepository: ...
@@ -211,7 +215,7 @@ class MountedStores:
         Raises:
             InvalidInput: This localqueue is not mounted, or `bind` is not a bind of SQLAlchemy.
         """
-        return self._repository(LOCALQUEUE, name, bind, clock)
+        return self._with_deletions(name, self._repository(LOCALQUEUE, name, bind, clock))
 
     @overload
     def activity(self, bind: Bind, *, clock: Clock | None = None) -> ActivityRepository: ...
@@ -247,6 +251,13 @@ class MountedStores:
         if not is_async(bind):
             raise InvalidType.of("bind", bind, "a SQLAlchemy engine, connection, session or sessionmaker")
         return kind.async_repository(async_database_for(bind, context), **arguments)
+
+    def _with_deletions(self, name: str | None, repository: Any) -> Any:
+        """Let the new repository of a queue record its deletions, if the queue has tasks. Returns the repository."""
+        if name in self._deletions:
+            sync = repository._sync if isinstance(repository, AsyncRepository) else repository
+            sync._deletions = self._deletions[name]
+        return repository
 
     def _find_context(self, store: str, name: str | None) -> StoreContext:
         """Return the context for the `name` "transport" or "localqueue". For any other name, raise InvalidInput."""

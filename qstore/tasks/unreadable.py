@@ -59,6 +59,7 @@ class Cause(Enum):
 
     TASK = auto()
     QUEUE = auto()
+    AWAITED_QUEUE = auto()
     WORKER = auto()
     ARGUMENTS = auto()
     SCHEDULE = auto()
@@ -131,7 +132,8 @@ class StoredCallCheck(Catalog):
         Args:
             bind: An engine, a `sessionmaker`, a session or a connection. With an async one, await the result.
             queues: The names of the queues to read. By default, all. A queue without tables counts as empty. The result
-                always includes the calls of these tasks in queues that the code no longer declares.
+                always includes the calls of these tasks in queues that the code no longer declares. A call that waits
+                for a call of such a queue is listed too.
 
         Returns:
             One entry for each task, queue, kind and argument with a problem.
@@ -188,7 +190,7 @@ class Check:
         self._report.calls += len(page.calls)
         self._report.calls_with_steps += len(page.begun)
         for call in page.calls:
-            problem = problem_of(call)
+            problem = problem_of(call) or self._problem_of_wait(call, page.awaited_queues.get(call.id, ()))
             if problem is not None and not page.has_expired(call):
                 self._report.add(call.task, call.queue, "dead" if page.are_dead else "call", call.ref, problem)
 
@@ -228,6 +230,15 @@ class Check:
         if queue.name in self._tasks.all_queues:
             message += ". Do not cancel it with this code, for which its ref names a call in the new tables"
         return _Problem(Cause.QUEUE, message)
+
+    def _problem_of_wait(self, call: StoredCall, awaited_queues: Sequence[str]) -> _Problem | None:
+        """A worker cannot see whether a call has ended in a queue that it does not know."""
+        declared = self._tasks.all_queues
+        unknown = [name for name in awaited_queues if name not in declared]
+        if not unknown or call.queue not in declared:
+            return None
+        message = f"it would wait for ever for a call of the queue {unknown[0]!r}, which the code no longer declares"
+        return _Problem(Cause.AWAITED_QUEUE, message, unknown[0])
 
     def _problem_of_call(self, call: StoredCall) -> _Problem | None:
         task = self._tasks.lookup(call.task)

@@ -16,6 +16,7 @@ from qstore.discovery.location import choose_queue
 from qstore.discovery.search import open_stores
 from qstore.formats.naming import Naming
 from qstore.transfer.activity import has_signals
+from qstore.transfer.cancelled_ids import blocks_in, blocks_of, with_records
 from qstore.transfer.contents import Source, Track, filter_by_prefix, prefixes_of
 from qstore.transfer.files import File, open_output, open_text
 from qstore.transfer.jsonl import read_file, write_file
@@ -105,6 +106,8 @@ def import_(
         source = filter_by_queue(
             lambda: filter_by_prefix(lambda: read_file(text), naming if queue is None else None), queue, warn
         )
+        if queue is not None:
+            source = with_records(source, blocks_in(lambda: read_file(text), queue))
         return write_stores(target, source, track, warn, in_target)
 
 
@@ -120,4 +123,5 @@ def _source(
             warn(SCHEDULES_STAY)
         if has_paused_schedules(places[0]):
             warn(PAUSES_STAY)
-    return filter_by_queue(lambda: read_stores(places, with_signals=queue is None), queue, warn)
+    rows = filter_by_queue(lambda: read_stores(places, with_signals=queue is None), queue, warn)
+    return rows if queue is None else with_records(rows, blocks_of(places[0]))

@@ -25,7 +25,8 @@ from qstore.backends.dialects import sql_of
 from qstore.calls.limits.keys import fitted_token
 from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput
-from qstore.stores import ACTIVITY
+from qstore.migrate import cancelled_ids
+from qstore.stores import ACTIVITY, LOCALKV
 from qstore.transfer.activity_tables import ACTIVITY_TABLES, ATTEMPTS, SIGNALS, ActivityTable, Row
 from qstore.transfer.contents import Content, Line, batches
 from qstore.transfer.databases import steps_of
@@ -165,6 +166,10 @@ class ActivityWriter:
         parts = activity_of(places)
         for name, part in parts.items():
             part.forget_calls(contents[name].last_id)
+            gets_keys = any(place.store == LOCALKV.name and place.mount == part.queue.mount for place in places)
+            if not gets_keys:  # otherwise, the keys of the target are those of the source
+                with part.queue.reading() as connection:
+                    cancelled_ids.forget(connection, part.queue.mount, part.name, up_to=contents[name].last_id)
 
         self._parts = {name: part for name, part in parts.items() if contents[name].activity}
         """The queues that get rows, by name."""

@@ -111,5 +111,6 @@ ACTIVITY_TABLES = {
 }
 """The tables that are transferred, by their names in export lines."""
 
+CALLS = ACTIVITY_TABLES["activity_calls"]
 PARKED = ACTIVITY_TABLES["activity_parked"]
 SIGNALS = ACTIVITY_TABLES["activity_signals"]

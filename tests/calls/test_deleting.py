@@ -64,8 +64,8 @@ def declining(app, way, queue="reports"):
 )
 def test_a_deleted_dependency_is_cancelled(app, way, queue):
     charge, record = declining(app, way, queue).send(app.engine, "4242"), app.recorder()
-    ship = record.options(after=charge, despite_cancelled=False).send(app.engine, "ship")
-    record.options(after=charge).send(app.engine, "clean up")
+    ship = record.options(after=charge).send(app.engine, "ship")
+    record.options(after=charge, despite_dead="dead" not in way, despite_cancelled=True).send(app.engine, "clean up")
     app.drain()
     delete(app, way, charge)
     app.drain()
@@ -104,14 +104,14 @@ def test_a_workflow_that_waits_later_learns_of_the_deletion(app, way, as_ref):
     way=["confirm?action=delete&id={id}", "confirm?action=delete-dead&id={id}", "confirm?action=delete-dead"],
 )
 @pytest.mark.parametrize("way", WAYS)
-def test_a_deletion_names_the_pending_undos_and_leaves_no_record_that_no_call_needs(app, way):
+def test_a_deletion_names_the_pending_undos_and_is_recorded_although_no_call_waits(app, way):
     trips = Trips(app)
     dead, queued = trips.start(trips.trip, "mistake"), trips.start(trips.trip, "card")
     call, undos = (dead, "'card', '<flight>'") if "dead" in way else (queued, "'<flight>'")
 
     assert f"pending undos: {undos} of {call.ref}." in delete(app, way, call)
     assert trips.work() == []
-    assert app.tasks.status(app.engine, call) is None
+    assert app.tasks.status(app.engine, call).state == "cancelled"
 
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)

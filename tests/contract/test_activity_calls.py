@@ -53,7 +53,7 @@ def test_attempts_keep_the_arguments_and_the_time_of_the_send(shared_backend: Ba
     assert rows == [(DATA, SENT_AT), (None, None), (None, None), (DATA, SENT_AT)]
 
 
-def test_an_ended_call_is_replaced_and_pruned_after_its_time(shared_backend: Backend) -> None:
+def test_an_ended_call_is_replaced_and_left_to_the_workers_of_tasks(shared_backend: Backend) -> None:
     watched = Watched(shared_backend)
     activity, now = watched.activity, watched.clock.now
     assert activity.has_calls() is True
@@ -65,11 +65,8 @@ def test_an_ended_call_is_replaced_and_pruned_after_its_time(shared_backend: Bac
         (1, "send", "g", "cancelled", DATA, 2, SENT_AT, now, now + 60),
         (2**62, "send", "g", "cancelled", DATA, 2, None, now, now + 120),
     ]
-    watched.clock.advance(59)
-    assert watched.prune() == [0]
-    watched.clock.advance(2)
-    assert watched.prune() == [1]
-    assert watched.rows("message_id", "calls") == [(2**62,)]
+    watched.clock.advance(121)
+    assert watched.prune() == [0]  # it cannot remember that the calls were cancelled
     with pytest.raises(InvalidInput, match="state"):
         activity.note_ended([replace(CALL, state="dead")])
 

@@ -200,7 +200,7 @@ def test_a_sender_and_its_call_link_to_each_other(engine):
 
 def test_a_cancelled_call_says_why(engine):
     first = mail.send(engine)
-    second = mail.options(after=first, despite_cancelled=False).send(engine)
+    second = mail.options(after=first).send(engine)
     tasks.cancel(engine, first)
     drain(engine)
 

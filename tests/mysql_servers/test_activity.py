@@ -11,6 +11,8 @@ from sqlalchemy.orm import Session
 
 from qstore import FormatError, InvalidInput, migrate, mount
 from qstore.activity import EndedCall, Presence, Total
+from qstore.calls.pruning import Records
+from qstore.calls.stores import CallStores
 from tests.support import mysql
 from tests.support.situations import disposed
 
@@ -63,4 +65,5 @@ def test_pruning_does_not_wait_for_an_open_cancellation(engine: Engine) -> None:
     mysql.rows(engine.url, "UPDATE qstore_activity_calls SET kept_until = kept_until - INTERVAL 1 DAY")
     with Session(engine) as session:
         stores.activity(session).note_ended([replace(old, message_id=2)])
-        assert queue.activity.prune(queue) == 1
+        calls = CallStores(["mails"], lambda _: queue, lambda: stores.localkv(engine))
+        assert calls.transaction(lambda joined: Records(joined).prune()) == 1

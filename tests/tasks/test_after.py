@@ -55,20 +55,24 @@ def test_after_takes_a_single_call_or_ref(app):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["cancel", "expire", "delete", "purge"])
-def test_a_call_that_has_gone_holds_back_nothing(each_database, ending):
+def test_a_call_that_has_gone_cancels_its_waiter_and_starts_its_cleanup(each_database, ending):
     app, record = each_database, each_database.recorder()
     first = record.options(delay=60, expires=1).send(app.engine, "first")
-    record.options(queue="reports", after=[first]).send(app.engine, "second")
+    second = record.options(queue="reports", after=[first]).send(app.engine, "second")
+    record.options(queue="reports", after=first, despite_dead=True).send(app.engine, "cleanup")
+    queue = app.tasks.stores.localqueue(app.engine, name="default", clock=app.tasks.clock)
     assert app.drain() == 0
 
     {
         "cancel": lambda: app.tasks.cancel(app.engine, first),
         "expire": lambda: app.clock.advance(62),
-        "delete": lambda: app.queue("default").delete(first.id),
-        "purge": app.queue("default").purge,
+        "delete": lambda: queue.delete(first.id),
+        "purge": queue.purge,
     }[ending]()
+    app.drain()
 
-    assert (app.drain(), app.calls) == (1, ["second"])
+    assert app.calls == ["cleanup"]
+    assert app.tasks.status(app.engine, second).state == "cancelled"
 
 
 @pytest.mark.slow
@@ -121,16 +125,16 @@ def test_a_retry_ends_the_delay_of_a_call_whose_dependencies_have_ended(each_app
 
 
 def test_a_dependency_that_is_cancelled_during_the_check_cancels_a_strict_call(app, monkeypatch):
-    record, pending = app.recorder(), Dependencies.pending
+    record, pending = app.recorder(), Dependencies._pending
     first = record.options(delay=3600).send(app.engine, "first")
-    second = record.options(after=first, despite_cancelled=False).send(app.engine, "second")
+    second = record.options(after=first).send(app.engine, "second")
     app.queue("default").make_due([second.id])
 
-    def after_cancelling(self, row):
+    def after_cancelling(self, *args):
         app.tasks.cancel(app.engine, first)
-        return pending(self, row)
+        return pending(self, *args)
 
-    monkeypatch.setattr(Dependencies, "pending", after_cancelling)
+    monkeypatch.setattr(Dependencies, "_pending", after_cancelling)
     [call] = (stores := app.tasks.call_stores(app.engine)).calls("default", [second.id])
 
     assert readiness(stores, call).state == "cancelled"

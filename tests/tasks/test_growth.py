@@ -62,7 +62,7 @@ def use_all_features(app):
 
     fan_out.send(app.engine)
     _, cancelled, dead = flow.send(app.engine), flow.send(app.engine), fail.send(app.engine)
-    record.options(after=cancelled, despite_cancelled=False).send(app.engine)
+    record.options(after=cancelled).send(app.engine)
     record.schedule(app.engine, "report", every=60)
     app.tasks.signal(app.engine, "unheard", 1)
     app.drain()
@@ -86,8 +86,9 @@ def test_after_all_retentions_only_the_last_worker_is_left(app, monkeypatch):
     app.clock.advance(31 * DAY)
     app.drain()
 
-    assert keys_of(app) == []
+    assert keys_of(app) == ["qstore:cancelled-ids:default:0"]
     left = rows_of(app)
+    assert left.pop("qstore_localkv_kv") == 1
     assert left.pop("qstore_activity_workers") == 1
     assert left.pop("qstore_activity_totals") == 3  # the present backlog of each queue
     assert left == {}

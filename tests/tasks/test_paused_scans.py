@@ -177,16 +177,16 @@ def test_a_call_starts_after_the_task_of_its_cancelled_dependency_in_an_ordered_
 def test_a_call_starts_whose_next_dependency_ends_while_its_row_is_changed(app, polling, monkeypatch):
     record = app.recorder()
     older, newer = record.options(delay=DAY).send_many(app.engine, [{}, {}])
-    record.options(after=[older, newer]).send(app.engine, "last")
-    pending = Dependencies.pending
+    record.options(after=[older, newer], despite_cancelled=True).send(app.engine, "last")
+    pending = Dependencies._pending
 
-    def end_meanwhile(table, row):
-        found = pending(table, row)
+    def end_meanwhile(table, *args):
+        found = pending(table, *args)
         table._stores.queue("default").delete(older.id)
         return found
 
     with app.running(), polling.without_scans():
-        monkeypatch.setattr(Dependencies, "pending", end_meanwhile)
+        monkeypatch.setattr(Dependencies, "_pending", end_meanwhile)
         app.tasks.cancel(app.engine, newer)
         wait_until(lambda: "last" in app.calls)
 
@@ -202,15 +202,15 @@ def test_a_workflow_resumes_whose_child_ends_while_it_is_parked(app, polling, mo
     child = record.options(delay=DAY).send(app.engine)
     workflow = parent.options(delay=DAY).send(app.engine, child.ref)
     record.options(after=workflow).send(app.engine)  # so the workflow is not among the newest parked calls
-    pending = Dependencies.pending
+    pending = Dependencies._pending
 
-    def end_meanwhile(table, row):
-        found = pending(table, row)
+    def end_meanwhile(table, *args):
+        found = pending(table, *args)
         table._stores.queue("default").delete(child.id)
         return found
 
     with app.running(), polling.without_scans():
-        monkeypatch.setattr(Dependencies, "pending", end_meanwhile)
+        monkeypatch.setattr(Dependencies, "_pending", end_meanwhile)
         app.queue("default").make_due([workflow.id])
         wait_until(lambda: "parent" in app.calls)
 

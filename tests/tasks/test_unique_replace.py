@@ -108,7 +108,7 @@ def test_the_key_is_deleted_before_the_task_starts(each_app: Application, queue:
     assert app.calls == [[]]
 
 
-def test_a_call_that_is_replaced_in_another_group_does_not_count_as_a_success(each_app: Application) -> None:
+def test_a_waiter_follows_a_call_that_is_replaced_in_another_group(each_app: Application) -> None:
     app, record = each_app, each_app.recorder()
 
     @app.task(queue="orders", group="account")
@@ -116,10 +116,12 @@ def test_a_call_that_is_replaced_in_another_group_does_not_count_as_a_success(ea
 
     latest = charge.options(unique="key", replace=True)
     old = latest.send(app.engine, "a")
-    shipment = record.options(after=old, despite_cancelled=False).send(app.engine)
+    shipment = record.options(after=old).send(app.engine)
     new = latest.send(app.engine, "b")
     assert latest.send(app.engine, "b").ref == new.ref
     app.drain(queues=["default"])
 
     states = [status and status.state for status in (app.tasks.status(app.engine, it) for it in (old, shipment, new))]
-    assert (states, app.calls) == (["cancelled", "cancelled", "queued"], [])
+    assert (states, app.calls) == (["cancelled", "queued", "queued"], [])
+    app.drain()
+    assert app.tasks.status(app.engine, shipment).state == "succeeded"

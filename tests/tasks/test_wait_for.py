@@ -1,4 +1,4 @@
-"""Steps that send calls, `steps.wait_for`, `despite_cancelled=False`, and timeouts in `tasks.drain`."""
+"""Steps that send calls, `steps.wait_for`, cancelled dependencies, and timeouts in `tasks.drain`."""
 
 import asyncio
 from contextlib import suppress
@@ -9,6 +9,7 @@ from sqlalchemy.util import await_only
 
 import qstore
 from qstore import steps
+from qstore.calls.pruning import Records
 from qstore.explore import doctor
 from tests.support.application import BOTH_KINDS, message, no_statements, notes_in
 from tests.support.workflows import failing, pass_sleeps, state_of, workflow
@@ -21,8 +22,7 @@ def states(app, *calls):
 
 
 def prune(app):
-    queue = app.queue("default")
-    queue.activity.prune(queue)
+    app.tasks.call_stores(app.engine).transaction(lambda stores: Records(stores).prune())
 
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)
@@ -105,7 +105,7 @@ def test_a_cancelled_or_expired_call_raises_a_kept_error_however_long_the_others
             await flow.sleep("pause", 2 * 86400)
             raise
 
-    sent = publish.options(after=record.send(app.engine), despite_cancelled=False).send(app.engine)
+    sent = publish.options(after=record.send(app.engine)).send(app.engine)
     app.drain()
     if ending == "cancelled":
         app.tasks.cancel(app.engine, failed)
@@ -116,8 +116,9 @@ def test_a_cancelled_or_expired_call_raises_a_kept_error_however_long_the_others
             app.queue("default").release(sent.id)
         app.drain()
 
-    text = f"the call {failed.ref} " + ("was cancelled" if ending == "cancelled" else "has expired")
-    assert (set(errors), app.tasks.status(app.engine, sent).attempts) == ({(text, ending)}, 1)
+    text = f"the call {failed.ref} was cancelled"  # only its record says that a call has expired
+    assert set(errors) == {(text, "cancelled")}
+    assert app.tasks.status(app.engine, sent).attempts == 1
     assert (state_of(app, sent), text in app.reasons()[0]) == ("dead", True)
     assert f".CallFailed: {text}" in caplog.text
 
@@ -247,39 +248,21 @@ def test_a_chain_is_cancelled_with_its_first_call_unless_despite_cancelled(each_
     app, record, events = each_app, each_app.recorder(), []
     first = record.options(delay=10, expires=5 if ending == "expired" else None).send(app.engine, "first")
     second = record.options(after=first, despite_cancelled=False, despite_dead=True).send(app.engine, "second")
-    third = record.options(after=second, despite_cancelled=False, queue="reports").send(app.engine, "third")
-    anyway = record.options(after=first).send(app.engine, "anyway")
-    free = record.options(after=None, despite_cancelled=False).send(app.engine, "free")
+    third = record.options(after=second, queue="reports").send(app.engine, "third")
+    anyway = record.options(after=first, despite_cancelled=True).send(app.engine, "anyway")
+    free = record.options(after=None).send(app.engine, "free")
     if ending == "cancelled":
         app.tasks.cancel(app.engine, first)
     if ending == "deleted":
-        app.queue("default").delete(first.id)
+        app.tasks.stores.localqueue(app.engine, name="default", clock=app.tasks.clock).delete(first.id)
     app.clock.advance(60)
     app.drain(on_event=lambda event: events.append(event.name))
 
-    is_cancelled = ending in ("cancelled", "expired")
+    is_cancelled = ending != "succeeded"
     assert states(app, second, third) == ["cancelled" if is_cancelled else "succeeded"] * 2
     assert (states(app, anyway, free), events.count("cancelled")) == (["succeeded"] * 2, 2 * is_cancelled)
     assert (app.tasks.status(app.engine, third).attempts, app.rows_of_waiting()) == (not is_cancelled, {})
     assert (f"it has not started, because the call {second.ref} was cancelled" in caplog.text) == is_cancelled
-
-
-def test_pruning_spares_only_the_cancelled_calls_that_a_waiting_call_lists(each_database):
-    app, record = each_database, each_database.recorder()
-    listed, other, slow = (record.options(delay=3 * 86400).send(app.engine) for _ in range(3))
-    sent = record.options(after=[listed, slow], despite_cancelled=False).send(app.engine)
-    record.options(after=[other, slow]).send(app.engine)
-    for each in (listed, other):
-        app.tasks.cancel(app.engine, each)
-
-    def known_after_two_days():
-        app.clock.advance(2 * 86400)
-        prune(app)
-        return [app.tasks.status(app.engine, each) is not None for each in (listed, other)]
-
-    assert [known_after_two_days(), known_after_two_days()] == [[True, False]] * 2
-    app.drain()
-    assert (state_of(app, sent), known_after_two_days()) == ("cancelled", [False, False])
 
 
 @no_statements
@@ -321,7 +304,7 @@ def test_drain_waits_for_calls_and_cancels_chains(each_app):
 
     def test(session, drain):
         first = record.send(session, "first")
-        record.options(after=first, despite_cancelled=False).send(session, "second")
+        record.options(after=first).send(session, "second")
         publish.send(session)
         app.tasks.cancel(session, first)
         assert (drain(), app.tasks.sent(session)) == (2, [])

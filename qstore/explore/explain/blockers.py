@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from qstore.calls.outcomes import Failure
 from qstore.calls.places import stored_name
 from qstore.calls.stored import CallId
 from qstore.discovery import StoreLocation
 from qstore.explore.activity.wait_graph import WaitGraph
+from qstore.explore.activity.waiting import checkpoints_of
 from qstore.explore.explain.explanation import Explanation
 from qstore.explore.rows.calls import is_call
 from qstore.explore.rows.reading import Reader
@@ -30,11 +32,14 @@ def with_blockers(reader: Reader, places: Sequence[StoreLocation], found: Explan
     blockers = _refs(graph, graph.blockers.get(call, ()))
     dead_chain = _refs(graph, graph.chain_to(graph.dead[0])) if graph.dead else []
     cycle = _refs(graph, next(graph.cycles(), []))
+    failure = graph.failed_dependency(call)
 
     sentences = _with_direct_blockers(found, graph, call, blockers)
     commands = [found.command]
+    if failure is not None:
+        sentences.append(_describe_failure(graph, failure, has_begun=bool(checkpoints_of(reader, id))))
     if dead_chain:
-        sentences.append(_describe_dead_chain(dead_chain, graph.ref(call)))
+        sentences.append(_describe_dead_chain(dead_chain, graph.ref(call), is_doomed=failure is not None))
         commands.append(f"calls PLACE {dead_chain[-1]}")
     if cycle:
         sentences.append(f"The {describe_cycle(cycle)}: {ADVICE}.")
@@ -49,6 +54,7 @@ def with_blockers(reader: Reader, places: Sequence[StoreLocation], found: Explan
         "blocked_by": blockers[:MOST_LISTED],
         "blocked_by_count": len(blockers),
         "dead_chain": dead_chain,
+        "failed_dependency": None if failure is None else graph.ref(CallId(failure.queue, failure.id)),
         "cycle": cycle,
         "signal": graph.signals.get(call),
     }
@@ -79,8 +85,21 @@ def _with_direct_blockers(found: Explanation, graph: WaitGraph, call: CallId, bl
     return [found.sentence]
 
 
-def _describe_dead_chain(chain: list[str], ref: str) -> str:
-    """Say that the last call of a chain of dependencies is dead, and holds back the call `ref`."""
+def _describe_failure(graph: WaitGraph, failure: Failure, *, has_begun: bool) -> str:
+    """Say what becomes of a call that needs the success of a call that was cancelled or has expired."""
+    failed = graph.ref(CallId(failure.queue, failure.id))
+    need = f"needs the success of {failed}, which {failure.ending}"
+    if has_begun:
+        return f"Its wait {need}. So the wait raises CallFailed when the other calls have ended."
+    return f"It will never start, because it {need}. A worker cancels it when its other dependencies have ended."
+
+
+def _describe_dead_chain(chain: list[str], ref: str, *, is_doomed: bool) -> str:
+    """Say that the last call of a chain of dependencies is dead, and holds back the call `ref`.
+
+    `is_doomed`: another dependency has failed, so that a retry of the dead call would not help.
+    """
     *between, dead = chain
     through = f" through {some_refs(between)}" if between else ""
-    return f"The call {dead} is dead, and holds back {ref}{through}: {HELD_BACK_ADVICE}."
+    advice = "" if is_doomed else f": {HELD_BACK_ADVICE}"
+    return f"The call {dead} is dead, and holds back {ref}{through}{advice}."

@@ -46,7 +46,7 @@ class ExplainMethods(ABC):
 
         For a call that is parked or behind another call, `data` has lists of refs: `blocked_by` has the first 20 calls
         that it waits for now, `dead_chain` leads to a dead call that holds it back, and `cycle` has calls that wait for
-        each other.
+        each other. `failed_dependency` is the ref of a cancelled or expired call whose success it needs, or None.
 
         Args:
             group_id: A group of a transport or ordered queue. If no group has this name, the ref of a call.

@@ -10,6 +10,7 @@ from sqlalchemy import Engine
 from typing_extensions import override
 
 from qstore.calls.origins import BATCH, Origins
+from qstore.calls.pruning import Records
 from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
@@ -54,7 +55,7 @@ class TaskHandler(Handler):
         self.waker = waker
         self.shared_periodic = periodic
         self._plans: dict[Task[..., Any] | None, TaskPlan] = {}
-        self.prune = partial(_prune_keys, stores)
+        self.prune = partial(_prune, stores)
         admission = Admission(self.tasks, stores, waker)
         order = OrderAcrossNames(stores, queue)
         keys = UniqueKeys(stores)
@@ -106,10 +107,11 @@ class TaskHandler(Handler):
         return CallJob(self._shared, plan, message, stored, engine)
 
 
-def _prune_keys(stores: CallStores, join: Join) -> int:
-    """Delete a batch of expired keys, and of the keys of calls that are no longer stored. Returns their number."""
+def _prune(stores: CallStores, join: Join) -> int:
+    """Delete a batch of expired keys, of old records of calls, and of the keys of such calls. Returns their number."""
     stores = stores.joined(join)
     deleted = sweep(stores.localkv, BATCH)
     if stores.activity.has_calls():
+        deleted += Records(stores).prune()
         deleted += Origins(stores).prune()
     return deleted

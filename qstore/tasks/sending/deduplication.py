@@ -12,7 +12,7 @@ from __future__ import annotations
 from hashlib import sha256
 from urllib.parse import quote
 
-from qstore.calls.causes import Cause
+from qstore.calls.causes import Cause, cause_key
 from qstore.calls.ending import end_calls
 from qstore.calls.parking import Parked
 from qstore.calls.readiness import is_alive
@@ -79,8 +79,10 @@ def _take_key_for_period(stores: CallStores, message: OutgoingMessage) -> Sent |
 
 
 def save_key(stores: CallStores, message: OutgoingMessage, sent: Sent, delay: float) -> None:
-    """Let the key point to the call that was sent."""
+    """Let the key point to the call that was sent. So does the cause of a call that the send has cancelled."""
     _supersede(stores, message, CallId(sent.queue, sent.id), delay)
+    if message.predecessor is not None:
+        stores.localkv.put(cause_key(message.predecessor), Cause("newer call", sent.ref).encode())
     period = message.options.unique_for
     if period is None:
         stores.localkv.put(message.key, b"%d" % sent.id, ttl=delay + KEY_LIFETIME)
@@ -157,6 +159,7 @@ def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> b
     )
     if has_new_group:
         queue.delete(old.id)  # in its old group, it could run beside the calls of its new group
+        message.predecessor = old.ref
         return False
     if must_wake:
         queue.make_due([old.id])
