@@ -255,7 +255,7 @@ class MountedStores:
     def _with_deletions(self, name: str | None, repository: Any) -> Any:
         """Let the new repository of a queue record its deletions, if the queue has tasks. Returns the repository."""
         if name in self._deletions:
-            sync = repository._sync if isinstance(repository, AsyncRepository) else repository
+            sync: Any = repository._sync if isinstance(repository, AsyncRepository) else repository
             sync._deletions = self._deletions[name]
         return repository
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 from alembic.migration import MigrationContext
@@ -275,7 +276,7 @@ def test_the_bits_of_a_queue_go_with_the_queue(each_database):
     for queue in ("default", "reports"):
         set_bits(app, queue, [1])
     with app.engine.begin() as connection:
-        operations = Operations(MigrationContext.configure(connection))
+        operations: Any = Operations(MigrationContext.configure(connection))
         operations.drop_qstore("localqueue.v1", prefix="qstore_reports_", strict=True)
 
     assert failed_ids(app, "reports", [1]) == []

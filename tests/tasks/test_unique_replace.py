@@ -124,4 +124,4 @@ def test_a_waiter_follows_a_call_that_is_replaced_in_another_group(each_app: App
     states = [status and status.state for status in (app.tasks.status(app.engine, it) for it in (old, shipment, new))]
     assert (states, app.calls) == (["cancelled", "queued", "queued"], [])
     app.drain()
-    assert app.tasks.status(app.engine, shipment).state == "succeeded"
+    assert app.calls == [None]
