@@ -6,7 +6,7 @@ earlier runs, and `from_step` can leave a gap among them.
 
 A step that was stored without strict replay has no place. It counts only if its run went on to a sleep or wait, which a
 cleanup rarely does. The same holds for a step in an asyncio task of its own, as under `asyncio.shield`: Python does not
-show there whether the task's function is handling an error.
+always show there whether the task's function is handling an error.
 """
 
 from __future__ import annotations
