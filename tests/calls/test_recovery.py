@@ -52,7 +52,7 @@ def test_an_undone_call_gets_advice_and_no_warning(app, trips):
     trips.work()
     page, printed, explained = texts = displays(app, sent)
     for text in texts:
-        assert ("retry it from the step '<flight>'" in text, "compensation" in text) == (True, False)
+        assert "retry it from the step '<flight>'" in text
     assert (page.count("Retry from here"), "card step undone" in printed) == (2, True)
     assert f"{sent.ref} --from-step '<flight>'" in explained
     assert run(app, "retry", sent.ref, "--from-step", "<flight>") == "1 call retried"
@@ -153,7 +153,7 @@ def test_a_wait_that_a_cancellation_has_ended_is_not_shown_as_done(app, kind):
     assert ("short sleep done" in printed, f"long {kind} cancelled" in printed) == (True, True)
 
 
-def test_only_a_step_in_a_handler_without_undos_counts_as_a_compensation(app):
+def test_the_displays_name_the_cleanup_after_which_a_call_has_died(app):
     @app.tasks.task(atomic=False, max_attempts=1)
     def book(way: str) -> None:
         try:
@@ -168,7 +168,9 @@ def test_only_a_step_in_a_handler_without_undos_counts_as_a_compensation(app):
 
     calls = [book.send(app.engine, way) for way in ("handler", "undo", "loop")]
     app.drain()
-    assert ["compensation" in displays(app, each)[2] for each in calls] == [True, False, False]
+    for call, has_cleanup in zip(calls, [True, True, False], strict=True):
+        for text in displays(app, call):
+            assert ("failed after its cleanup step 'notify'" in text) == has_cleanup
 
 
 def test_an_export_takes_pending_undos_and_the_cancellation_along(app, trips, tmp_path):

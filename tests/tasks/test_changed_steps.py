@@ -8,9 +8,10 @@ from pydantic import BaseModel
 
 import qstore
 from qstore import steps
+from qstore.worker.outcomes import Interrupted
 from tests.support.application import new_base
 from tests.support.marks import MYSQL
-from tests.support.workflows import failing, pass_sleeps, state_of, step_with, workflow
+from tests.support.workflows import drain_in, failing, in_session, pass_sleeps, state_of, step_with, workflow
 from tests.tasks.kinds import kinds_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(app="postgresql")]
@@ -19,7 +20,7 @@ everywhere = pytest.mark.parametrize("each_app", [*kinds_of("each_app", is_in_ci
 
 
 def send_strict(app, body):
-    return workflow(app, strict_replay=True, max_attempts=1)(body).send(app.engine)
+    return workflow(app, max_attempts=1)(body).send(app.engine)
 
 
 def error_of(app, call):
@@ -30,7 +31,7 @@ def deploy(app, names, **options):
     """Return a release whose task `order` has these steps, with undos. A name that begins with `nap` is a sleep."""
     release = app.next_release()
 
-    @workflow(release, **{"strict_replay": True} | options)
+    @workflow(release, **options)
     async def order(flow):
         for name in names.split():
             if name.startswith("nap"):
@@ -60,7 +61,7 @@ def test_a_renamed_step_is_stopped_before_its_effect_and_goes_on_under_the_old_c
     assert app.tasks.status(app.engine, call).attempts == 1
     assert "the step 'pay' is new to this call, but an earlier run went on to 'charge'" in error_of(app, call)
     assert "the code has changed" in error_of(app, call)
-    assert "outside a step: retry the call in a worker whose task has strict_replay=False" in error_of(app, call)
+    assert "retry the call in a worker whose task has strict_replay=False" in error_of(app, call)
 
     app.tasks.retry(app.engine, call)
     old.drain()
@@ -135,13 +136,14 @@ def test_a_cleanup_that_sleeps_does_not_stop_the_next_run(app):
 def test_a_shielded_cleanup_does_not_stop_the_retry(each_app):
     connect = failing([], "connect", OSError())
 
-    @workflow(each_app, strict_replay=True)
+    @workflow(each_app)
     async def order(flow):
         try:
             connect()
-            await flow.run("charge", flow.note, "charge")
-        finally:
+        except OSError:
             await asyncio.shield(flow.run("cleanup", flow.note, "cleanup"))
+            raise qstore.Retry(0) from None
+        await flow.run("charge", flow.note, "charge")
 
     begin_order(each_app)
     assert each_app.notes() == ["cleanup", "charge"]
@@ -219,14 +221,15 @@ def test_the_cleanup_after_an_error_between_steps_does_not_stop_the_retry(app, w
     async def order(flow):
         try:
             connect()
-            await flow.run("charge", flow.note, "charge")
-        finally:
+        except OSError:
             await flow.run("cleanup", flow.note, "cleanup")
+            raise qstore.Retry from None
+        await flow.run("charge", flow.note, "charge")
 
     call = workflow(app, strict_replay=was_strict, max_attempts=1)(order).send(app.engine)
     app.drain()
     release = app.next_release()
-    workflow(release, strict_replay=True)(order)
+    workflow(release)(order)
     app.tasks.retry(app.engine, call)
     release.drain()
 
@@ -244,10 +247,10 @@ def test_the_fallback_of_a_wait_in_a_cleanup_does_not_stop_the_retry(app):
                 await flow.wait("repair", "repaired", 0)
             except steps.NoSignal:
                 await flow.run("alert", flow.note, "alert")
-            raise
+            raise qstore.Retry(0) from None
         await flow.run("charge", flow.note, "charge")
 
-    workflow(app, strict_replay=True)(order).send(app.engine)
+    workflow(app)(order).send(app.engine)
     app.drain()
 
     assert app.notes() == ["alert", "charge"]
@@ -309,10 +312,64 @@ def test_tasks_drain_stops_a_path_that_depends_on_a_value_from_outside(app):
     assert app.calls == ["charge"]
 
 
-def test_strict_replay_can_be_a_default_and_must_be_a_bool():
-    tasks = qstore.Tasks(new_base(), defaults={"strict_replay": True})
-    assert tasks.task(lambda: None, name="strict").strict_replay
-    assert not tasks.task(lambda: None, name="lenient", strict_replay=False).strict_replay
+def send_invoices(app, error, *, reads_in_step=False):
+    """Send a workflow that loops over the unsent invoices. The second and the third each fail once."""
+    unsent = [1, 2, 3, 4]
+
+    def send(number):
+        failing(app.calls, number, error, times=number in (2, 3))()
+        unsent.remove(number)
+
+    @workflow(app)
+    async def invoices(flow):
+        for number in await flow.run("unsent", unsent.copy) if reads_in_step else unsent.copy():
+            await flow.run(f"invoice {number}", send, number)
+
+    return invoices.send(app.engine)
+
+
+def test_a_loop_over_the_unsent_invoices_survives_errors(each_app):
+    call = send_invoices(each_app, OSError)
+    each_app.drain()
+
+    assert each_app.calls == [1, 2, 2, 3, 3, 4]
+    assert state_of(each_app, call) == "succeeded"
+
+
+def test_a_loop_over_the_unsent_invoices_survives_errors_in_a_test(each_app):
+    send_invoices(each_app, OSError)
+
+    def drain(session):
+        for _ in range(2):
+            with pytest.raises(OSError):  # noqa: PT011  it has no text
+                drain_in(each_app, session)
+        return drain_in(each_app, session)
+
+    assert in_session(each_app, drain) == 1
+    assert each_app.calls == [1, 2, 2, 3, 3, 4]
+
+
+def test_a_shutdown_stops_a_loop_over_the_unsent_invoices_and_the_error_names_the_remedy(each_app):
+    call = send_invoices(each_app, Interrupted)
+    each_app.drain()
+
+    assert each_app.calls == [1, 2]
+    assert "a loop over the unfinished rows does when a shutdown interrupts it" in error_of(each_app, call)
+    assert "the ids in a step" in error_of(each_app, call)
+
+
+def test_a_loop_that_reads_its_invoices_in_a_step_survives_a_shutdown(each_app):
+    call = send_invoices(each_app, Interrupted, reads_in_step=True)
+    each_app.drain()
+
+    assert state_of(each_app, call) == "succeeded"
+
+
+def test_strict_replay_is_the_default_and_must_be_a_bool():
+    assert qstore.Tasks(new_base()).task(lambda: None, name="plain").strict_replay
+    tasks = qstore.Tasks(new_base(), defaults={"strict_replay": False})
+    assert not tasks.task(lambda: None, name="lenient").strict_replay
+    assert tasks.task(lambda: None, name="strict", strict_replay=True).strict_replay
     with pytest.raises(qstore.InvalidInput, match="strict_replay: expected bool"):
         qstore.Tasks(new_base(), defaults={"strict_replay": "yes"})
 

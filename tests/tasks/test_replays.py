@@ -1,4 +1,4 @@
-"""Tests of replays: sleeps whose time has passed, `tasks.drain(replay=True)`, and the cost of a replayed step."""
+"""Tests of replays: sleeps whose time has passed, `tasks.drain`, and the cost of a replayed step."""
 
 import gc
 import weakref
@@ -43,7 +43,7 @@ def test_a_sleep_and_a_wait_can_end_at_a_date(each_app):
 
 
 @sync_and_async
-@pytest.mark.parametrize(("options", "mails"), [({}, 1), ({"replay": False}, 1), ({"replay": True}, 2)])
+@pytest.mark.parametrize(("options", "mails"), [({}, 2), ({"replay": False}, 1)])
 def test_a_drain_with_replays_repeats_an_effect_outside_a_step(each_app, options, mails):
     app = each_app
 
@@ -65,7 +65,7 @@ def test_a_drain_with_replays_repeats_an_effect_outside_a_step(each_app, options
 def test_a_drain_with_replays_raises_a_stop_of_strict_replay(each_app):
     app = each_app
 
-    @workflow(app, strict_replay=True)
+    @workflow(app)
     async def order(flow):
         await flow.run(f"charge {len(app.calls)}", app.calls.append, "charge")
         await flow.sleep("one day", 86_400)
@@ -73,7 +73,7 @@ def test_a_drain_with_replays_raises_a_stop_of_strict_replay(each_app):
     order.send(app.engine)
 
     with pytest.raises(qstore.Reject, match=r"'charge 1' is new .* 'charge 0'"):
-        in_session(app, lambda session: drain_in(app, session, replay=True))
+        in_session(app, lambda session: drain_in(app, session))
     assert app.calls == ["charge"]
 
 
@@ -128,7 +128,7 @@ def count_calls(monkeypatch, owner, name):
 @only_sqlite
 @pytest.mark.parametrize("kind", FUNCTIONS)
 def test_a_replay_resolves_an_annotation_once_and_parses_and_hashes_no_more(app, monkeypatch, kind):
-    @workflow(app, strict_replay=True)
+    @workflow(app)
     async def pages(flow):
         for number in range(5):
             run = step_with(flow, undo=print) if number % 2 else flow.run

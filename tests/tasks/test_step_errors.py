@@ -11,7 +11,7 @@ from sqlalchemy.exc import IntegrityError, OperationalError
 import qstore
 from qstore import steps
 from qstore.worker.outcomes import Interrupted
-from tests.support.application import BOTH_KINDS, message, notes_in
+from tests.support.application import BOTH_KINDS, message
 from tests.support.workflows import failing, pass_sleeps, state_of, workflow
 from tests.tasks.defining import locked
 
@@ -104,7 +104,7 @@ def test_a_step_that_asyncio_times_out_is_kept_as_a_timeout(app, way):
             await flow.run("fallback", app.calls.append, "fallback")
             await flow.sleep("pause", 60)
             if message().attempt == 1:
-                raise
+                raise qstore.Retry(0) from None
 
     sent = ask.send(app.engine)
     pass_sleeps(app)
@@ -123,7 +123,7 @@ async def as_wait_for_does(step):
 
 @pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize("raised", ["the same", "another", "another from none"])
-def test_an_error_that_the_task_raises_again_is_forgotten_and_the_retry_warns(each_app, raised, caplog):
+def test_an_error_that_the_task_raises_again_after_a_step_and_a_sleep_is_final(each_app, raised):
     app = each_app
 
     @workflow(app)
@@ -140,8 +140,8 @@ def test_an_error_that_the_task_raises_again_is_forgotten_and_the_retry_warns(ea
     sent = pay.send(app.engine)
     pass_sleeps(app)
 
-    assert (app.calls, state_of(app, sent)) == (["card", "alert", "card"], "succeeded")
-    assert caplog.text.count("is tried again, but the task has run the step 'alert' while it handled") == 1
+    assert app.calls == ["card", "alert"]
+    assert state_of(app, sent) == "dead"
 
 
 @pytest.mark.exhaustive_if(each_app="async postgresql")
@@ -155,7 +155,7 @@ def test_a_step_that_always_fails_beside_an_alert_ends_as_a_dead_letter_and_a_re
         except Declined:
             await flow.run("alert", app.calls.append, "alert")
             last.append(message().is_last_attempt)
-            raise
+            raise qstore.Retry(0) from None
 
     sent = pay.send(app.engine)
     app.drain()
@@ -168,7 +168,7 @@ def test_a_step_that_always_fails_beside_an_alert_ends_as_a_dead_letter_and_a_re
 
 @pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize("wraps", [False, True])
-def test_a_compensation_is_finished_if_one_of_its_steps_fails(each_app, wraps, caplog):
+def test_a_compensation_is_finished_if_one_of_its_steps_fails(each_app, wraps):
     app = each_app
 
     @workflow(app, retry_on=(OSError, LookupError))
@@ -189,7 +189,6 @@ def test_a_compensation_is_finished_if_one_of_its_steps_fails(each_app, wraps, c
     app.drain()
 
     assert (app.calls, state_of(app, sent)) == (["hotel", "cancel car", "cancel flight", "cancel flight"], "dead")
-    assert "is tried again, but" not in caplog.text
 
 
 def test_cleanups_run_only_at_the_real_end(each_app):
@@ -409,7 +408,6 @@ def test_drain_keeps_and_forgets_errors_as_a_worker_does(each_database):
         try:
             await flow.run("card", failing(app.calls, "card", Declined()))
         except Declined:
-            await flow.run("alert", flow.note, "alert")
             await flow.wait("seen", "seen", 60)
             raise
 
@@ -421,12 +419,13 @@ def test_drain_keeps_and_forgets_errors_as_a_worker_does(each_database):
             app.tasks.drain(session)
         assert app.calls == ["card"]
 
-        assert (app.tasks.drain(session), app.calls, notes_in(session)) == (1, ["card", "card"], ["alert"])
+        assert app.tasks.drain(session) == 1
+        assert app.calls == ["card", "card"]
 
 
 @pytest.mark.exhaustive_if(each_app="async postgresql")
 @pytest.mark.parametrize("count", [True, False])
-def test_a_retry_that_the_task_raises_in_its_handler_calls_the_failed_step_again(each_app, count, caplog):
+def test_a_retry_that_the_task_raises_in_its_handler_calls_the_failed_step_again(each_app, count):
     app = each_app
 
     @workflow(app)
@@ -441,7 +440,6 @@ def test_a_retry_that_the_task_raises_in_its_handler_calls_the_failed_step_again
     pass_sleeps(app)
 
     assert (app.calls, state_of(app, sent)) == (["card", "alert", "card"], "succeeded")
-    assert "is tried again, but the task has run the step 'alert'" in caplog.text
 
 
 @pytest.mark.exhaustive_if(each_app="async postgresql")
@@ -468,8 +466,8 @@ def test_a_wait_that_fails_in_the_handler_leaves_the_kept_error(each_app, kind):
 
 
 @pytest.mark.exhaustive_if(each_app="async postgresql")
-@pytest.mark.parametrize(("retry_on", "calls"), [((), ["use", "give back"]), (KeyError, ["use", "give back", "use"])])
-def test_without_retries_a_timeout_is_not_retried_after_a_cleanup(each_app, retry_on, calls):
+@pytest.mark.parametrize("retry_on", [(), KeyError])
+def test_a_timeout_is_not_retried_after_a_cleanup(each_app, retry_on):
     app = each_app
 
     @workflow(app, retry_on=retry_on)
@@ -482,7 +480,7 @@ def test_without_retries_a_timeout_is_not_retried_after_a_cleanup(each_app, retr
     rent.send(app.engine)
     app.drain()
 
-    assert app.calls == calls
+    assert app.calls == ["use", "give back"]
 
 
 @pytest.mark.exhaustive_if(each_app="async postgresql")

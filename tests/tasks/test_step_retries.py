@@ -104,7 +104,8 @@ def test_the_last_error_is_final_until_a_retry(app, wrapper, count, notifies):
             raise wrapper from error
 
     call = pay.send(app.engine)
-    for expected in (count, 2 * count):
+    has_cleanup = notifies and wrapper is not qstore.Retry
+    for expected in (count, count if has_cleanup else 2 * count):
         app.drain()
         assert (len(app.calls), state_of(app, call)) == (expected, "dead")
         app.tasks.retry(app.engine, call)
@@ -194,24 +195,6 @@ def test_an_unrelated_error_keeps_the_failed_steps_and_names_them(app, caplog, i
     assert ("".join(app.calls), state_of(app, call)) == ("abcdbc", "succeeded")
 
 
-@pytest.mark.parametrize("undo", [None, print])
-def test_a_notification_is_retried_and_warns_only_without_undos(app, caplog, undo):
-    @workflow(app)
-    async def pay(flow):
-        await step_with(flow, undo=undo)("flight", int)
-        try:
-            await flow.run("card", failing(app.calls, "card", OSError))
-        except OSError:
-            await flow.run("notify", app.calls.append, "notify")
-            raise
-
-    pay.send(app.engine)
-    app.drain()
-
-    assert app.calls == ["card", "notify", "card"]
-    assert any("undo=" in each and "from_step" in each for each in caplog.messages) == (undo is None)
-
-
 def test_the_errors_of_steps_keep_their_stored_module_name():
     assert json.loads(stored_errors.dump(steps.NoSignal()))["classes"][0] == ["qstore.tasks.steps", "NoSignal"]
 
@@ -244,7 +227,7 @@ def test_drain_retries_a_step_without_delay(app, max_attempts, count):
     assert len(app.calls) == count
 
 
-def test_drain_replays_only_at_the_first_sleep_after_a_caught_error(app):
+def test_a_drain_without_replays_still_replays_at_the_first_sleep_after_a_caught_error(app):
     @workflow(app)
     async def pay(flow):
         app.calls.append("run")
@@ -257,7 +240,7 @@ def test_drain_replays_only_at_the_first_sleep_after_a_caught_error(app):
 
     pay.send(app.engine)
     with app.sessions() as session:
-        assert app.tasks.drain(session) == 1
+        assert app.tasks.drain(session, replay=False) == 1
 
     assert app.calls == ["run", "card", "run", "awake"]
 
@@ -299,5 +282,5 @@ def test_only_its_own_timeout_counts_as_the_error_of_a_step(app, has_options, in
     call = pay.send(app.engine)
     app.drain()
 
-    assert app.calls == ["card", "invoice"] + ([] if is_unrelated or has_options else ["card"])
+    assert app.calls == ["card", "invoice"]
     assert state_of(app, call) == ("succeeded" if is_unrelated else "dead")

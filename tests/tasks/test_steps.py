@@ -164,11 +164,11 @@ def test_no_signal_is_raised_in_each_run_and_a_dead_letter_keeps_its_steps(each_
     assert app.rows_of_waiting() == {"signals": 1}
 
 
-def test_a_deployment_can_add_remove_and_reorder_steps(each_database):
+def test_without_strict_replay_a_deployment_can_add_remove_and_reorder_steps(each_database):
     app, later = each_database, each_database.next_release()
     for release, names in [(app, "ab"), (later, "cb")]:
 
-        @release.task(atomic=False)
+        @release.task(atomic=False, strict_replay=False)
         def work(names: str = names) -> None:
             for name in names:
                 steps.run(name, app.calls.append, name)
