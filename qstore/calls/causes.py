@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple
 _SENTENCES = {
     "cancel": "The application or an operator has cancelled the call.",
     "dependency": "The call needed the success of {ref}, which was cancelled or has expired.",
+    "workflow": "The workflow that had sent the call and was waiting for it was cancelled.",
     "newer call": "A newer call with the same unique key has replaced the call.",
     "deletion": "The application or an operator has deleted or purged the call.",
 }
@@ -16,7 +17,7 @@ _SENTENCES = {
 class Cause(NamedTuple):
     """The cause of a cancellation. `ref` is the dependency, or the newer call if that is known. `str` is a sentence."""
 
-    by: Literal["cancel", "dependency", "newer call", "deletion"]
+    by: Literal["cancel", "dependency", "workflow", "newer call", "deletion"]
     ref: str | None = None
 
     def __str__(self) -> str:

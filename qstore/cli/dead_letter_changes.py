@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
 import typer
@@ -21,7 +22,8 @@ from qstore.discovery import StoreLocation
 from qstore.discovery.search import display_target
 from qstore.explore.browse.dead_letters import BATCH, DeadLetters
 from qstore.explore.deletions import Deleter
-from qstore.explore.effects import Selection, first_refs, needed_among
+from qstore.explore.effects import Selection, first_refs, needed_among, pending_undos_among, refused_among
+from qstore.explore.redrives import Redriver
 from qstore.explore.rows.task_queues import task_queues
 
 Chosen = Sequence[tuple[StoreLocation, DeadLetters]]
@@ -43,50 +45,49 @@ class Changing:
     json: bool
 
     def redrive(self) -> None:
-        """Return the dead letters to their queues."""
-        warn_of_effects("retry", lambda: self._selection(self.most))
-        self._change_each_queue("returned to the queue")
+        """Return the dead letters to their queues. A call that a plain retry leaves does not count towards `most`."""
+        matches = self._selection(self.most)
+        refused = refused_among(matches)
+        if refused and self.most:
+            matches = self._selection(None)
+            refused = refused_among(matches)
+        chosen = self._first(matches.without(refused))
+        warn_of_effects("retry", lambda: chosen.including(refused))
+        self._change_each_queue("returned to the queue", chosen, refused)
+        if refused and self.ids:
+            raise typer.Exit(1)
 
-    def delete(self, *, asks: bool, is_filtered: bool) -> None:
-        """Delete the dead letters."""
-        effects = warn_of_effects("delete", lambda: self._selection(self.most))
-        if effects is not None and effects.sentences():
-            echo("--keep-awaited would delete only the dead calls that have no such effect.", err=True)
-        if asks:
-            self._confirm_all(is_filtered=is_filtered)
-        self._change_each_queue("deleted")
-
-    def delete_unneeded(self, *, asks: bool) -> None:
-        """Delete the dead letters in the queues of tasks whose deletion has no effect on any call."""
-        queues = self._task_queues()
+    def delete(self, *, keeps_awaited: bool, asks: bool, is_filtered: bool) -> None:
+        """Delete the dead letters. The calls that are kept do not count towards `most`."""
         matches = self._selection(None)
-        needed = needed_among(matches)
-        kept = Counter(call.queue for call in needed)
-        to_delete = {queue.name: _without(needed, queue, matches.dead[queue.name])[: self.most] for queue in queues}
-        counts = {name: len(ids) for name, ids in to_delete.items()}
-        if needed:
-            reasons = "for waiting calls, unfinished workflows or pending undos"
-            echo(f"Keeping {counted(len(needed), 'dead call')} {reasons}: {first_refs(needed)}.", err=True)
-        if asks and any(counts.values()):
-            self._confirm(counted(sum(counts.values()), "dead letter"), counts)
-            needed = needed_among(matches)  # a call can have begun to wait while the operator was asked
-        for queue in queues:
-            ids = _without(needed, queue, to_delete[queue.name])
-            kept_now = kept[queue.name] + counts[queue.name] - len(ids)
-            count = self._change(queue, in_batches(ids, BATCH), "deleted")
-            if self.json:
-                print_json({"store": queue.store, **queue.label, "count": count, "kept": kept_now})
-            else:
-                typer.echo(f"{queue.name}: {count:,} deleted, {kept_now:,} kept")
-            exit_if_missing(len(set(self.ids or ())) - count - kept_now)
+        kept = self._to_keep(matches, keeps_awaited=keeps_awaited)
+        if kept:
+            reasons = "waiting calls, unfinished workflows or pending undos" if keeps_awaited else "pending undos"
+            echo(f"Keeping {counted(len(kept), 'dead call')} for {reasons}: {first_refs(kept)}.", err=True)
+        chosen = self._first(matches.without(kept))
+        if not keeps_awaited:
+            warn_of_effects("delete", lambda: chosen)
+        if asks:
+            self._confirm(chosen, is_filtered=is_filtered, are_some_kept=bool(kept))
+            kept |= self._to_keep(chosen, keeps_awaited=keeps_awaited)  # a call can have begun to wait meanwhile
+        self._change_each_queue("deleted", chosen.without(kept), kept)
 
-    def _task_queues(self) -> list[StoreLocation]:
-        """Return the chosen queues of tasks, and name the others."""
-        with_tasks = task_queues(self.view.places)
-        skipped = [queue.name for queue, _ in self.chosen if queue not in with_tasks]
-        if skipped:
-            echo(f"--keep-awaited skips the queues without tasks: {', '.join(skipped)}", err=True)
-        return [queue for queue, _ in self.chosen if queue in with_tasks]
+    def _to_keep(self, matches: Selection, *, keeps_awaited: bool) -> set[CallId]:
+        if keeps_awaited:
+            return needed_among(matches)
+        return set() if self.ids else set(pending_undos_among(matches))
+
+    def _first(self, calls: Selection) -> Selection:
+        """Return the first `most` calls of each queue."""
+        if self.ids:
+            return calls
+        first = Selection(calls.places)
+        for queue, ids in calls.dead.items():
+            first.dead[queue] = set(sorted(ids)[: self.most])
+        return first
+
+    def _has_tasks(self, queue: StoreLocation) -> bool:
+        return queue in task_queues(self.view.places)
 
     def _batches(self, letters: DeadLetters, most: int | None) -> Iterable[Sequence[int]]:
         """Return the ids, the lowest first: a worker must not get a later message of a group before an earlier one."""
@@ -98,37 +99,52 @@ class Changing:
         batches = {queue.name: self._batches(letters, most) for queue, letters in self.chosen}
         return Selection.of_dead_letters(self.view.places, batches)
 
-    def _confirm_all(self, *, is_filtered: bool) -> None:
+    def _confirm(self, calls: Selection, *, is_filtered: bool, are_some_kept: bool) -> None:
+        """Ask before a deletion. `calls`: what it deletes in the queues of tasks."""
+        counts = {}
+        for queue, letters in self.chosen:
+            count = len(calls.dead[queue.name]) if self._has_tasks(queue) else letters.count()
+            counts[queue.name] = min(count, self.most or MOST_ROWS)
+        total = sum(counts.values())
+        if are_some_kept and not total:
+            return
+        if is_filtered and not total:
+            typer.echo("No dead letter matches. Nothing was deleted.", err=True)
+            raise typer.Exit
         which = f"the first {self.most:,} dead letters" if self.most else "all dead letters"
-        counts = {queue.name: min(letters.count(), self.most or MOST_ROWS) for queue, letters in self.chosen}
-        if is_filtered:
-            count = sum(counts.values())
-            if not count:
-                typer.echo("No dead letter matches. Nothing was deleted.", err=True)
-                raise typer.Exit
-            which = counted(count, "dead letter")
+        if is_filtered or are_some_kept:
+            which = counted(total, "dead letter")
         if any(queue.needs_name for queue, _ in self.chosen):
             which += f" of {', '.join(counts)}"
-        self._confirm(which, counts)
-
-    def _confirm(self, which: str, counts: dict[str, int]) -> None:
         confirm(f"Delete {which} in {display_target(self.place)}{per_queue(counts)}?", "Nothing was deleted.")
 
-    def _change_each_queue(self, done: _Done) -> None:
+    def _change_each_queue(self, done: _Done, calls: Selection, left: set[CallId]) -> None:
+        """Change `calls` in the queues of tasks, and the chosen dead letters in the other queues."""
+        left_counts = Counter(call.queue for call in left)
         for queue, letters in self.chosen:
-            count = self._change(queue, self._batches(letters, self.most), done)
-            if self.json:
-                print_json({"store": queue.store, **queue.label, "count": count})
+            if self._has_tasks(queue):
+                count = self._change(queue, in_batches(sorted(calls.dead[queue.name]), BATCH), done)
             else:
-                typer.echo(f"{queue.name}: {count:,} {done}")
-            exit_if_missing(len(set(self.ids or ())) - count)
+                count = self._change(queue, self._batches(letters, self.most), done)
+            record = {"store": queue.store, **queue.label, "count": count}
+            text = f"{queue.name}: {count:,} {done}"
+            left_count = left_counts[queue.name]
+            if left_count:
+                word = "kept" if done == "deleted" else "refused"
+                record[word] = left_count
+                text += f", {left_count:,} {word}"
+            print_json(record) if self.json else typer.echo(text)
+            exit_if_missing(len(set(self.ids or ())) - count - left_count)
 
     def _change(self, queue: StoreLocation, batches: Iterable[Sequence[int]], done: _Done) -> int:
         """Redrive or delete dead letters, and count them. After an error, say how many were changed before it."""
         with open_repository(queue.kind.repository, self.place, self.prefix, self.schema, queue=queue.name) as opened:
-            change = opened.redrive
+            change: Callable[[Sequence[int]], int]
             if done == "deleted":
-                change = Deleter(self.view.places, queue, opened).delete_dead_letters
+                deleter = Deleter(self.view.places, queue, opened)
+                change = partial(deleter.delete_dead_letters, in_bulk=not self.ids)
+            else:
+                change = Redriver(self.view.places, queue, opened).redrive
             count = 0
             try:
                 for batch in batches:
@@ -146,8 +162,3 @@ def exit_if_missing(count: int) -> None:
     if count > 0:
         typer.echo(f"{count:,} of these ids {'is' if count == 1 else 'are'} not in the dead letters", err=True)
         raise typer.Exit(1)
-
-
-def _without(needed: set[CallId], queue: StoreLocation, ids: Iterable[int]) -> list[int]:
-    """Return the ids of a queue that are not those of `needed` calls, the lowest first."""
-    return sorted(id for id in ids if (queue.name, id) not in needed)

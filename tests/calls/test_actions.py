@@ -45,7 +45,7 @@ def test_actions_by_ref_leave_other_messages_alone(sync_scene):
     scene, no_call = sync_scene, sync_scene.store('{"cancelled":true}')
     scene.queue.dead_letter(scene.take(), "no kind")
     refs = scene.each_state()
-    assert scene.calls.retry([no_call, refs["dead"], refs["running"], "nothing"]) == 1
+    assert scene.calls.retry([no_call, refs["dead"], refs["running"], "nothing"]).changed == 1
     assert scene.calls.cancel([no_call, refs["dead"], refs["dead"], refs["expired"]]) == 1
     assert scene.app.reasons(scene.name) == ["no kind"]
 
@@ -69,7 +69,7 @@ def test_with_an_engine_others_write_between_the_batches(sync_scene, monkeypatch
         if len(seen) == 1:
             scene.take()
 
-    assert scene.calls.cancel_all(CallFilter(state="queued"), write) == 4
+    assert scene.calls.cancel_all(CallFilter(state="queued"), write).changed == 4
     assert seen == [(1, 5, 1), (3, 5, 3), (5, 5, 4)]
     assert [scene.state(ref) for ref in (first, *later)] == ["running", "queued", "queued", "queued"]
 

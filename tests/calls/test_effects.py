@@ -7,14 +7,12 @@ import time
 import pytest
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
-from typer.testing import CliRunner
 
 import qstore
-from qstore import cli, steps
-from qstore.calls import cancelling
+from qstore import steps
+from tests.calls.commands import command
 from tests.calls.trips import Trips
 from tests.support.application import message, only_sqlite
-from tests.support.cli_runner import SEPARATE_STDERR
 from tests.support.dashboard_pages import browsing
 from tests.tasks.kinds import mysql_in_ci
 
@@ -22,10 +20,10 @@ pytestmark = pytest.mark.slow
 
 REFS = r"((?:\w+:\d+(?:, )?)+)"
 SENTENCES = {
-    "started": rf"with after= will then start: {REFS}\.",
+    "started": rf"despite_cancelled will then start: {REFS}\.",
     "cancelled": rf"will be cancelled too: {REFS}\.",
     "failed": rf"in wait_for will get an error, and may run undos: {REFS}\.",
-    "expired": rf"deadline, and will only expire: {REFS}\.",
+    "refused": r"(\w+:\d+): the call is past its deadline",
     "undone": r"A worker will run these pending undos: (.*?)\.",
 }
 
@@ -83,10 +81,11 @@ class Shop:
         booking = self.send("booking", self.book)
         late = self.send("late", self.charge, expires=60)
         self.send("trip", self.travel)
-        ship = self.send("ship", self.act, after=payment)
+        ship = self.send("ship", self.act, after=payment, despite_cancelled=True)
         self.send("after ship", self.act, after=ship, queue="reports")
-        invoice = self.send("invoice", self.act, after=payment, despite_cancelled=False)
+        invoice = self.send("invoice", self.act, after=payment)
         self.send("after invoice", self.act, after=invoice)
+        self.send("after that", self.act, after=self.calls["after invoice"], despite_dead=True)
         self.send("cleanup", self.act, after=ship, despite_dead=True)
         self.send("both", self.act, after=[payment, booking])
         workflow = self.send_workflow("workflow", payment)
@@ -112,41 +111,34 @@ class Shop:
         return {self.calls[name].ref for name in names}
 
     def command(self, line, answer="", code=0):
-        name, *arguments = line.format(**self.calls).split()
-        url = self.app.engine.url.render_as_string(hide_password=False)
-        done = CliRunner(**SEPARATE_STDERR).invoke(cli.app, [name, url, *arguments], input=answer)
-        assert done.exit_code == code, (done.stderr, done.exception)
-        return done
+        return command(self.app, line.format(**self.calls), answer, code)
 
     def act_and_read(self, way):
         """Run a command, or press the button of a confirmation. Returns what the operator was told before."""
         if not way.startswith("confirm"):
             return self.command(way).stderr
-        address, _, second_button = way.format(**self.calls).partition(" ")
         with browsing(self.app.engine) as visit:
-            page = visit(address)
-            [form] = [form for form in page.forms if ("with_waiting" in form) == bool(second_button)]
-            visit(form, "POST")
-        of_first_button, _, of_second_button = page.text.partition("Or cancel the waiting calls too")
-        return of_second_button if second_button else of_first_button
+            page = visit(way.format(**self.calls))
+            for form in page.forms:
+                visit(form, "POST")
+        return page.text
 
 
 def announced(text):
     return {kind: set(re.findall(r"\w+:\d+", " ".join(re.findall(words, text)))) for kind, words in SENTENCES.items()}
 
 
-OF_PAYMENT = {"started": ["ship", "after invoice"], "cancelled": ["invoice"], "failed": ["workflow"]}
-OF_BOOKING = {"started": ["after booking"]}
-OF_LATE = {"started": ["after late"], "expired": ["late"]}
-OF_ALL_DEAD = OF_PAYMENT | {"started": ["ship", "after invoice", "after late"]}
+OF_PAYMENT = {"started": ["ship", "after that"], "cancelled": ["invoice", "after invoice"], "failed": ["workflow"]}
+OF_BOOKING = {"cancelled": ["after booking"]}
+OF_LATE = {"refused": ["late"]}
+OF_ALL_DEAD = OF_PAYMENT | {"cancelled": ["invoice", "after invoice", "after late"]}
 WAYS = {
     "cancel {payment.ref}": OF_PAYMENT,
     "cancel --state dead --yes": OF_ALL_DEAD | {"undone": ["trip"]},
     "dead-letters {payment.id} --queue orders --delete": OF_PAYMENT,
-    "dead-letters --delete --yes": OF_ALL_DEAD,
+    "dead-letters --delete --no-keep-awaited --yes": OF_ALL_DEAD,
     "delete {booking.id} --queue reports": OF_BOOKING,
     "purge --queue reports --yes": OF_BOOKING,
-    "retry {late.ref}": OF_LATE,
     "retry --queue orders --state dead --yes": OF_LATE,
     "dead-letters --queue orders --redrive": OF_LATE,
     "confirm?action=cancel&queue=orders&id={payment.id}": OF_PAYMENT,
@@ -179,35 +171,8 @@ def test_a_worker_does_what_the_action_has_announced(app, way):
     assert {ref for ref in changed if changed[ref] == "succeeded"} == said["started"] | in_turn
     assert {ref for ref in changed if changed[ref] == "cancelled"} - by_action == said["cancelled"]
     assert {ref for ref in changed if changed[ref] == "dead"} == said["failed"]
-    assert {ref for ref in changed if changed[ref] == "expired"} == said["expired"]
+    assert not said["refused"].intersection(changed)
     assert shop.undone == said["undone"] | said["failed"]
-
-
-WAITERS = ("ship", "after ship", "invoice", "after invoice", "both", "workflow", "after workflow", "cycle 1", "cycle 2")
-
-
-@mysql_in_ci("app")
-@pytest.mark.parametrize(
-    "way",
-    ["cancel {payment.ref} --with-waiting --yes", "confirm?action=cancel&queue=orders&id={payment.id} with_waiting"],
-)
-def test_a_cancellation_with_the_waiting_calls_starts_only_the_cleanup(app, way, monkeypatch):
-    monkeypatch.setattr("qstore.explore.effects.report.MOST_REFS", 20)
-    shop = Shop(app).fill()
-    before = shop.states()
-
-    text = shop.act_and_read(way)
-    shop.settle()
-
-    changed = {ref: state for ref, state in shop.states().items() if state != before[ref]}
-    assert changed == dict.fromkeys(shop.refs("payment", *WAITERS), "cancelled") | {
-        shop.calls["cleanup"].ref: "succeeded"
-    }
-    assert shop.undone == shop.refs("workflow", "cycle 1")
-    assert "9 waiting calls" in text
-    assert announced(text)["cancelled"] == shop.refs(*WAITERS)
-    assert announced(text)["started"] == shop.refs("cleanup")
-    assert announced(text)["undone"] == shop.undone
 
 
 @only_sqlite
@@ -215,24 +180,26 @@ def test_a_waiter_with_another_dependency_is_announced_apart(app):
     shop = Shop(app).fill()
     warning = shop.command("cancel {payment.ref}").stderr
     later = f"{shop.calls['both'].ref}, {shop.calls['cycle 2'].ref}"
-    assert f"2 waiting calls will be released once no other dependency is left: {later}." in warning
-    assert "--with-waiting would cancel 9 waiting calls too." in warning
+    assert (
+        f"2 waiting calls will never start, and will be cancelled once no other dependency is left: {later}." in warning
+    )
 
 
 @only_sqlite
 def test_no_effect_is_announced_for_now_that_another_dependency_holds_back(app):
     shop = Shop(app)
     payments = [shop.send("payment", shop.charge), shop.send("deposit", shop.charge)]
-    invoice = shop.send("invoice", shop.act, after=payments, despite_cancelled=False)
-    receipt = shop.send("receipt", shop.act, after=invoice, despite_cancelled=False)
-    shop.send("mail", shop.act, after=receipt)
+    invoice = shop.send("invoice", shop.act, after=payments)
+    receipt = shop.send("receipt", shop.act, after=invoice)
+    shop.send("mail", shop.act, after=receipt, despite_dead=True)
     shop.send_workflow("workflow", *payments)
     shop.settle()
 
     first = shop.command("cancel {payment.ref}").stderr
     shop.settle()
     assert not any(announced(first).values())
-    assert "4 waiting calls will be released once no other dependency is left" in first
+    assert "2 waiting calls will never start" in first
+    assert "2 waiting calls will be released once no other dependency is left" in first
     assert list(shop.states().values()).count("queued") == 4
 
     second = announced(shop.command("cancel {deposit.ref}").stderr)
@@ -262,53 +229,7 @@ def test_a_cancellation_says_that_it_skips_the_undos_of_a_call_that_died_in_them
 
 
 @only_sqlite
-def test_with_waiting_asks_even_with_refs_and_counts_the_waiters_apart(app):
-    shop = Shop(app).fill()
-    before = shop.states()
-    assert "and 9 waiting calls? [y/N]" in shop.command("cancel {payment.ref} --with-waiting", code=1).stderr
-    assert shop.states() == before
-
-    done = shop.command("cancel {payment.ref} {ship.ref} --with-waiting --json", answer="y\n")
-    assert json.loads(done.stdout) == {"cancelled": 2, "waiting_cancelled": 8}
-    assert shop.command("cancel {trip.ref} --with-waiting").stdout == "1 call cancelled, and 0 waiting calls\n"
-
-
-@only_sqlite
-def test_with_waiting_does_not_follow_a_call_that_has_ended(app):
-    shop = Shop(app).fill()
-    app.tasks.cancel(app.engine, shop.calls["payment"])
-    before = shop.states()
-    shop.command("cancel {payment.ref} --with-waiting", code=1)
-    assert shop.states() == before
-
-
-@only_sqlite
-@pytest.mark.parametrize("batches", [1, 2, 3, 4])
-def test_an_interrupted_cancellation_releases_no_waiter(app, batches, monkeypatch):
-    shop = Shop(app).fill()
-    cancel = cancelling.cancel
-    left = iter(range(batches))
-
-    def cancel_some(*arguments):
-        if next(left, None) is None:
-            raise KeyboardInterrupt
-        return cancel(*arguments)
-
-    line = "cancel --state dead --queue orders --with-waiting --yes"
-    with monkeypatch.context() as patched:
-        patched.setattr(cancelling, "cancel", cancel_some)
-        assert "run the command again" in shop.command(line, code=130).stderr
-    shop.settle()
-    started = {ref for ref, state in shop.states().items() if state == "succeeded"}
-    assert started <= shop.refs("cleanup")
-
-    shop.command(line)
-    shop.settle()
-    assert shop.states()[shop.calls["payment"].ref] == "cancelled"
-
-
-@only_sqlite
-def test_only_the_new_flags_stop_a_command_whose_effects_are_unknown(app, monkeypatch):
+def test_only_a_deletion_that_keeps_awaited_calls_stops_if_the_waiters_are_unknown(app, monkeypatch):
     shop = Shop(app).fill()
     before = shop.states()
 
@@ -316,8 +237,7 @@ def test_only_the_new_flags_stop_a_command_whose_effects_are_unknown(app, monkey
         raise OperationalError("SELECT", {}, Exception("permission denied"))
 
     monkeypatch.setattr("qstore.explore.effects.waiters._rows", fail)
-    shop.command("cancel {payment.ref} --with-waiting --yes", code=1)
-    shop.command("dead-letters --delete --keep-awaited --yes", code=1)
+    shop.command("dead-letters --delete --yes", code=1)
     assert shop.states() == before
 
     done = shop.command("cancel {payment.ref}")
@@ -348,17 +268,17 @@ def with_unneeded_calls(app):
 
 
 @mysql_in_ci("app")
-def test_keep_awaited_starts_no_call_and_loses_no_undo(app):
+def test_a_deletion_changes_no_other_call_and_loses_no_undo(app):
     shop = with_unneeded_calls(app)
     before = shop.states()
 
-    done = shop.command("dead-letters --delete --keep-awaited --older-than 1m", answer="y\n")
+    done = shop.command("dead-letters --delete --older-than 1m", answer="y\n")
     shop.settle()
 
     assert "Keeping 5 dead calls for" in done.stderr
     assert "Delete 2 dead letters in" in done.stderr
     assert "orders: 2 deleted, 4 kept" in done.stdout
-    assert shop.states() == before | dict.fromkeys(shop.refs("old 1", "old 2"))
+    assert shop.states() == before | dict.fromkeys(shop.refs("old 1", "old 2"), "cancelled")
 
 
 @only_sqlite
@@ -374,13 +294,6 @@ def test_kept_calls_are_no_error_and_do_not_count_towards_the_maximum(app):
 
 
 @only_sqlite
-def test_keep_awaited_needs_delete_and_skips_a_queue_without_tasks(app):
-    shop = Shop(app)
-    qstore.migrate.upgrade(app.engine, naming=qstore.Naming("other_"), stores=["localqueue"])
-    plain = qstore.LocalQueueRepository(app.engine, naming=qstore.Naming("other_"))
-    plain.send("text")
-    plain.dead_letter(plain.receive()[0], "broken")
-
-    assert "expected --delete too" in str(shop.command("dead-letters --keep-awaited", code=1).exception)
-    assert "skips the queues without tasks" in shop.command("dead-letters --delete --keep-awaited").stderr
-    assert "1 dead letter" in shop.command("dead-letters --count").stdout
+@pytest.mark.parametrize("option", ["--keep-awaited", "--no-keep-awaited"])
+def test_keep_awaited_needs_delete(app, option):
+    assert f"{option}: expected --delete too" in str(command(app, f"dead-letters {option}", code=1).exception)

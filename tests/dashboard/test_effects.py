@@ -74,25 +74,24 @@ def fail(*_, **__):
 
 
 @pytest.mark.parametrize("query", CANCELLATIONS + DELETIONS)
-def test_the_first_button_starts_the_call_that_its_confirmation_names(engine, order, query):
+def test_the_calls_that_the_confirmation_names_are_cancelled_too(engine, order, query):
     with browsing(engine) as visit:
         page = visit(f"confirm?action={query}")
-        assert "will then start: orders:1." in page.text
+        assert "2 waiting calls will be cancelled too: default:2, orders:1." in page.text
         assert page.link("Back") is not None
-        assert len(page.forms) == (2 if query in CANCELLATIONS else 1)
+        assert len(page.forms) == 1
         visit(page.forms[0], "POST")
     work(engine)
-    assert states(engine, order) == ["cancelled", "succeeded", "succeeded"]
+    assert states(engine, order) == ["cancelled"] * 3
 
 
 @pytest.mark.parametrize("query", CANCELLATIONS)
-def test_the_second_button_also_cancels_the_waiting_calls_but_no_later_match(engine, order, query):
+def test_a_cancellation_leaves_a_later_match(engine, order, query):
     with browsing(engine) as visit:
         page = visit(f"confirm?action={query}")
-        assert "call and 2 waiting calls" in page.text
         later = pay.send(engine)
         work(engine)
-        assert "Cancelled 1 call and 2 waiting calls." in visit(page.forms[1], "POST").text
+        assert "Cancelled 1 call." in visit(page.forms[0], "POST").text
     work(engine)
     assert states(engine, [*order, later]) == ["cancelled", "cancelled", "cancelled", "dead"]
 
@@ -107,13 +106,13 @@ def test_cancel_of_a_call_without_waiting_calls_asks_with_one_button(engine):
         assert f"Call {call.ref} queued" in visit(page.link("Back")).text
 
 
-def test_an_outdated_cancellation_cancels_no_waiting_call(engine, order):
+def test_an_outdated_cancellation_says_so(engine, order):
     payment, *waiting = order
     with browsing(engine) as visit:
         address = visit(f"call?ref={payment.ref}").link("Cancel")
         page = visit(address)
         tasks.cancel(engine, payment)
-        assert "Now its state is cancelled" in visit(page.forms[1], "POST", status=409).text
+        assert "Now its state is cancelled" in visit(page.forms[0], "POST", status=409).text
         assert "is not queued, running or dead" in visit(address, status=404).text
     assert states(engine, waiting) == ["queued", "queued"]
 
@@ -137,7 +136,7 @@ def test_dead_letters_of_a_plain_queue_cannot_be_cancelled(queue, tmp_path, crea
     assert act(create(), "cancel-dead", "localqueue", up_to=1).status_code == 400
 
 
-def test_retry_asks_first_if_the_deadline_has_passed_since_the_page_was_loaded(engine):
+def test_retry_says_so_if_the_deadline_has_passed_since_the_page_was_loaded(engine):
     payment = pay.options(expires=3600).send(engine)
     ship.options(after=payment).send(engine, "ada")
     work(engine)
@@ -146,10 +145,9 @@ def test_retry_asks_first_if_the_deadline_has_passed_since_the_page_was_loaded(e
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("qstore.calls.stored.StoredCall.deadline", time.time() - 3600)
             page = visit(retry, "POST")
-        assert f"will only expire: {payment.ref}." in page.text
-        assert "will then start: orders:1." in page.text
+        assert f"{payment.ref}: the call is past its deadline" in page.text
+        assert page.forms == []
         assert states(engine, [payment]) == ["dead"]
-        assert "Retried 1 call." in visit(page.forms[0], "POST").text
 
 
 @pytest.mark.parametrize("query", [*CANCELLATIONS, *DELETIONS, "redrive&queue=default", "retry&task=pay"])
@@ -166,19 +164,19 @@ def test_the_ordinary_button_works_if_the_effects_are_unknown(engine, order, que
 
 def test_a_reader_sees_the_waiting_calls_and_can_change_nothing(engine, order):
     payment, _, mail = order
-    notify.options(after=payment, despite_cancelled=False).send(engine)
+    notify.options(after=payment, despite_cancelled=True).send(engine)
     with browsing(engine, "read") as visit:
         page = visit(visit(f"call?ref={payment.ref}").link("Calls that wait for this call"))
         assert "2 calls" in page.text
-        assert "orders:1 queued <x-ship> Stops waiting" in page.text
-        assert "notify Is cancelled too" in page.text
+        assert "orders:1 queued <x-ship> Is cancelled too" in page.text
+        assert "notify Stops waiting" in page.text
         assert "x-ship" not in page.names
         assert "refresh.js" not in page.source
         assert "No call waits" in visit(f"waiting?ref={mail.ref}").text
         assert "There is no call '<x-ref>'" in visit("waiting?ref=<x-ref>", status=404).text
         assert "Cancel" not in visit("dead-letters").text
         visit("confirm?action=cancel&queue=default&id=1", status=403)
-        visit("act?action=cancel&queue=default&id=1&with_waiting=1", "POST", status=403)
+        visit("act?action=cancel&queue=default&id=1", "POST", status=403)
 
 
 def test_the_page_of_a_call_reads_no_waiting_calls(engine, order, monkeypatch):
@@ -202,17 +200,16 @@ def test_pages_say_if_they_show_or_count_only_some_waiting_calls(engine, monkeyp
         assert "This count is partial" in listing.text
         page = visit("confirm?action=cancel&queue=default&id=1")
         assert "partial" in page.text
-        assert "Cancel 1 call and all waiting calls" in page.text
-        visit(page.forms[1], "POST")
+        visit(page.forms[0], "POST")
+    work(engine)
     assert states(engine, waiting) == ["cancelled"] * 4
 
 
 @pytest.mark.parametrize(
     ("action", "fields"),
     [
-        ("cancel", {"id": 1, "with_waiting": 0}),
-        ("delete-dead", {"id": 1, "with_waiting": 1}),
-        ("cancel-dead", {"with_waiting": 1}),
+        ("cancel", {"id": 1, "ask": 1}),
+        ("cancel-dead", {}),
         ("redrive", {"up_to": 1, "ask": 1}),
     ],
 )

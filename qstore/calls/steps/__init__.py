@@ -35,6 +35,9 @@ Kind = Literal[
 COLUMNS = "name, kind, result, until, kept_at"
 """The columns of a `Checkpoint`."""
 
+OUTLINE = "name, kind, CASE WHEN kind IN ('step', 'signal') THEN substr(result, 1, 20) ELSE result END, until, kept_at"
+"""As `COLUMNS`, but with only the beginning of a value, which shows whether a step has an undo."""
+
 
 @cache
 def _save_sql(sql: Dialect, *, if_renewed: bool = False) -> str:
@@ -114,6 +117,14 @@ Its `until` is the number of attempts that no longer count, because a later atte
 """
 
 
+def by_call(rows: Iterable[Sequence[Any]]) -> dict[int, list[Checkpoint]]:
+    """Return the checkpoints in rows that have the id of a call, and then the columns of a checkpoint."""
+    checkpoints: dict[int, list[Checkpoint]] = {}
+    for id, *columns in rows:
+        checkpoints.setdefault(id, []).append(Checkpoint(*columns))
+    return checkpoints
+
+
 def failed_steps(checkpoints: Iterable[Checkpoint]) -> list[Checkpoint]:
     """Return the stored errors that the task has caught without beginning a step in its `except` block, oldest first.
 
@@ -133,6 +144,13 @@ class Steps(Table):
         """Return the checkpoints of a call."""
         rows = self._read(f"SELECT {COLUMNS} FROM {{steps}} WHERE {of_call(self._sql)}", queue=queue, id=id)
         return list(map(Checkpoint._make, rows))
+
+    def outlines(self, queue: str, ids: Sequence[int]) -> dict[int, list[Checkpoint]]:
+        """Return the checkpoints of those of these calls that have any, with the columns `OUTLINE`."""
+        rows = self._read(
+            f"SELECT message_id, {OUTLINE} FROM {{steps}} WHERE {of_calls(self._sql)}", queue=queue, ids=ids
+        )
+        return by_call(rows)
 
     def has_begun(self, queue: str, id: int) -> bool:
         """Whether a call has begun a step, a sleep or a wait."""
@@ -193,7 +211,4 @@ class Steps(Table):
 
     def take(self, queue: str, ids: Sequence[int]) -> dict[int, list[Checkpoint]]:
         """Delete the checkpoints of some calls, and return them without the results of steps and signals."""
-        taken: dict[int, list[Checkpoint]] = {}
-        for id, *columns in self._apply(_taking(self._sql), queue=queue, ids=ids):
-            taken.setdefault(id, []).append(Checkpoint(*columns))
-        return taken
+        return by_call(self._apply(_taking(self._sql), queue=queue, ids=ids))

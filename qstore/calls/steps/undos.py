@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from qstore.calls.steps import Checkpoint, Steps
 from qstore.calls.stored import StoredCall
@@ -44,6 +44,15 @@ def pending_undos(checkpoints: Iterable[Checkpoint]) -> list[str]:
     finished = {checkpoint.name: checkpoint for checkpoint in checkpoints if checkpoint.kind == "step"}
     pending = (name for name, step in finished.items() if has_undo(step) and undo_name(name) not in finished)
     return sorted(pending, key=lambda name: finished[name].started_at, reverse=True)
+
+
+def with_pending_undos(stores: CallStores, queue: str, ids: Sequence[int]) -> set[int]:
+    """Return the ids of those of these calls that have pending undos."""
+    steps = Steps(stores)
+    marked = list(steps.named(queue, ids, UNDOS.name)) if ids else []
+    if not marked:
+        return set()
+    return {id for id, checkpoints in steps.outlines(queue, marked).items() if pending_undos(checkpoints)}
 
 
 def is_cancelling(checkpoints: Iterable[Checkpoint]) -> bool:

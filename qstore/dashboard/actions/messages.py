@@ -14,6 +14,7 @@ from qstore.discovery.location import choose_queue
 from qstore.explore import View
 from qstore.explore.browse.dead_letters import BATCH
 from qstore.explore.deletions import Deleter
+from qstore.explore.redrives import Redriver
 from qstore.explore.rows.states import LAST
 from qstore.explore.rows.task_queues import task_queues
 from qstore.explore.rows.terms import Terms
@@ -68,11 +69,9 @@ def _change_dead_letters(action: Action, view: View, repository: QueueRepository
 
     def change(ids: Sequence[int]) -> int:
         if action.name == "redrive":
-            return internals(repository).change_dead("redrive", ids, counted_at)
+            return Redriver(view.places, choose_queue(view.places, action.queue), repository).redrive(ids, counted_at)
         deleter = _deleter(action, view, repository)
-        return int(
-            deleter.delete(ids, lambda queue: internals(queue).change_dead("delete_dead_letters", ids, counted_at))
-        )
+        return deleter.delete_dead_letters(ids, in_bulk="id" not in action.fields, dead_by=counted_at)
 
     if "id" not in action.fields:
         yield from map(change, counted_dead_letters(action, view))

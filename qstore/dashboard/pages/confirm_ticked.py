@@ -21,10 +21,12 @@ def confirm_ticked(context: RequestContext, action: Action) -> str:
     refs = ticked_refs(context.args.get(TICKED, ""))
     stores = call_stores(context.view.places)
     known = {call.ref: call for call in Calls(stores).statuses(refs)}
-    chosen = [ref for ref in refs if ref in known and _would_change(context, action, known[ref])]
+    allowed = [ref for ref in refs if ref in known and _would_change(context, action, known[ref])]
     effects = Forecast()
-    if chosen:
-        effects = forecast(action, lambda: Selection.of_refs(stores, chosen))
+    if allowed:
+        effects = forecast(action, lambda: Selection.of_refs(stores, allowed), in_bulk=True)
+    unchanged = {call.ref for call in effects.unchanged}
+    chosen = [ref for ref in allowed if ref not in unchanged]
     return render(
         "confirm_ticked.html",
         context,
@@ -32,7 +34,7 @@ def confirm_ticked(context: RequestContext, action: Action) -> str:
         action=action,
         known=known,
         chosen=chosen,
-        skipped=[ref for ref in refs if ref not in chosen],
+        skipped=[ref for ref in refs if ref not in allowed],
         forecast=effects,
         fields={TICKED: ",".join(chosen)},
         back=back,

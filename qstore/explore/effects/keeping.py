@@ -1,8 +1,9 @@
-"""Decides which dead calls cannot be deleted without an effect."""
+"""Decides which calls a bulk action keeps."""
 
 from __future__ import annotations
 
 from qstore.calls.records import parse_ref
+from qstore.calls.steps.recovery import Recovery
 from qstore.calls.stored import CallId
 from qstore.discovery import StoreLocation
 from qstore.explore.activity.tables import by_mount, names_of
@@ -14,23 +15,32 @@ from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.task_queues import task_queues
 
 
+def pending_undos_among(selection: Selection) -> dict[CallId, Recovery]:
+    """Return the state of the steps of each chosen call that has pending undos."""
+    found = {}
+    for queue in selection.queues():
+        for id, recovery in with_undos(queue, selection.ids(queue.name), selection.dead[queue.name]).items():
+            if recovery.pending_undos:
+                found[CallId(queue.name, id)] = recovery
+    return found
+
+
 def needed_among(selection: Selection) -> set[CallId]:
     """Return the chosen dead calls that have a waiter or pending undos, or that an unfinished workflow has sent.
 
     A dead workflow counts as unfinished, because it can wait for its children after a retry.
     """
     chosen = selection.calls()
+    if not chosen:
+        return set()
     waiters = Waiters(selection.places)
     needed = {call for call in chosen if waiters.of(call)}
+    needed.update(pending_undos_among(selection))
     for queues in by_mount(task_queues(selection.places)):
         if not has_calls_revision(Reader(queues[0])):
             continue
         names = names_of(queues)
         for queue in queues:
-            dead = selection.dead[queue.name]
-            for id, recovery in with_undos(queue, dead, dead).items():
-                if recovery.pending_undos:
-                    needed.add(CallId(queue.name, id))
             needed |= _sent_by_unfinished(selection, queue, names)
             # The message of a call that a workflow shares by its unique key can name another sender.
             for name, ids in sent_in_steps(queue).items():

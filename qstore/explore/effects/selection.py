@@ -125,6 +125,22 @@ class Selection:
             selection.dead[queue] |= self.dead[queue]
         return selection
 
+    def without(self, calls: Iterable[CallId]) -> Selection:
+        """Return a selection that lacks these calls."""
+        selection = Selection(self.places, counts=self.counts)
+        for queue in {*self.messages, *self.dead}:
+            selection.messages[queue] = set(self.messages[queue])
+            selection.dead[queue] = set(self.dead[queue])
+        for queue, id in calls:
+            selection.messages[queue].discard(id)
+            selection.dead[queue].discard(id)
+        return selection
+
+    def queues(self) -> list[StoreLocation]:
+        """Return the queues of tasks in which calls are chosen, if they have the revision for calls."""
+        queues = [queue for queue in task_queues(self.places) if self.ids(queue.name)]
+        return [queue for queue in queues if has_calls_revision(Reader(queue))]
+
     def _add(self, calls: Iterable[CallStatus]) -> None:
         for call in calls:
             if call.state == "dead":
