@@ -276,7 +276,7 @@ def test_a_deletion_changes_no_other_call_and_loses_no_undo(app):
     shop.settle()
 
     assert "Keeping 5 dead calls for" in done.stderr
-    assert "Delete 2 dead letters in" in done.stderr
+    assert "Delete 2 dead letters of" in done.stderr
     assert "orders: 2 deleted, 4 kept" in done.stdout
     assert shop.states() == before | dict.fromkeys(shop.refs("old 1", "old 2"), "cancelled")
 
@@ -297,3 +297,16 @@ def test_kept_calls_are_no_error_and_do_not_count_towards_the_maximum(app):
 @pytest.mark.parametrize("option", ["--keep-awaited", "--no-keep-awaited"])
 def test_keep_awaited_needs_delete(app, option):
     assert f"{option}: expected --delete too" in str(command(app, f"dead-letters {option}", code=1).exception)
+
+
+@mysql_in_ci("app")
+@pytest.mark.parametrize("replacements", [2, 12])
+def test_the_waiter_of_a_superseded_call_is_announced_for_its_successor(app, replacements):
+    record = app.recorder()
+    report = record.options(unique="report", replace=True, delay=3600)
+    newest = report.send(app.engine, 0)
+    mail = record.options(after=newest).send(app.engine)
+    for number in range(replacements):
+        newest = report.send(app.engine, number + 1)
+
+    assert f"1 waiting call will be cancelled too: {mail.ref}." in command(app, f"cancel {newest.ref}").stderr
