@@ -24,7 +24,7 @@ WAYS = (
     "delete {id}",
     "purge --yes",
     "dead-letters {id} --delete",
-    "dead-letters --delete --yes",
+    "dead-letters --delete --no-keep-awaited --yes",
     "confirm?action=delete&id={id}",
     "confirm?action=delete-dead&id={id}",
     "confirm?action=delete-dead",
@@ -100,10 +100,9 @@ def test_a_workflow_that_waits_later_learns_of_the_deletion(app, way, as_ref):
 
 
 @pytest.mark.exhaustive_if(
-    app="postgresql",
-    way=["confirm?action=delete&id={id}", "confirm?action=delete-dead&id={id}", "confirm?action=delete-dead"],
+    app="postgresql", way=["confirm?action=delete&id={id}", "confirm?action=delete-dead&id={id}"]
 )
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", [way for way in WAYS if "{id}" in way])
 def test_a_deletion_names_the_pending_undos_and_is_recorded_although_no_call_waits(app, way):
     trips = Trips(app)
     dead, queued = trips.start(trips.trip, "mistake"), trips.start(trips.trip, "card")

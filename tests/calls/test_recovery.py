@@ -66,11 +66,10 @@ def start_trips(trips):
 
 def test_the_command_retries_many_calls_from_a_step_and_explains_its_refusals(app, trips):
     first, _, early, half = start_trips(trips)
-    assert "2 calls have undone their steps" in run(app, "retry", "--state", "dead", code=1)
-    assert "(qstore retry --from-step): '<flight>'" in run(app, "retry", first.ref)
-    trips.work()
-    assert "1 call has undone" in run(app, "dead-letters", first.id, "--queue", first.queue, "--redrive")
-    trips.work()
+    undone = "the call has undone its steps. To run them again, retry it from the step '<flight>'"
+    assert f"{first.ref} and 1 more: {undone}" in run(app, "retry", "--state", "dead", code=1)
+    assert undone in run(app, "retry", first.ref, code=1)
+    assert undone in run(app, "dead-letters", first.id, "--queue", first.queue, "--redrive", code=1)
     assert "undone" not in run(app, "retry", "--task", "mails")
     assert "one ref or filters" in run(app, "retry", first.ref, early.ref, "--from-step", "card", code=1)
     assert "expected refs, or at least one" in run(app, "retry", "--from-step", "card", code=1)
@@ -80,7 +79,7 @@ def test_the_command_retries_many_calls_from_a_step_and_explains_its_refusals(ap
     assert f"{first.ref} and 1 more: the earlier step '<flight>' was undone" in said
 
     said = run(app, "retry", "--state", "dead", "--from-step", "<flight>", "--yes", code=1)
-    assert f"2 calls retried 2 calls refused: {early.ref}: expected a stored step" in said
+    assert f"2 calls retried 2 calls refused: {early.ref}: expected one of the stored steps 'quote'" in said
     assert f"{half.ref}: the step '<flight>' would lose its pending undo" in said
     assert sorted(trips.work()) == sorted(["flight", "card", "hotel"] * 2)
 
@@ -88,10 +87,10 @@ def test_the_command_retries_many_calls_from_a_step_and_explains_its_refusals(ap
 def test_the_dashboard_retries_many_calls_from_a_step_once(app, trips):
     *_, half = start_trips(trips)
     with browsing(app.engine) as visit:
-        assert "2 calls have undone" in visit(f"confirm?action=redrive&queue={half.queue}").text
+        assert "A plain retry leaves 2 calls dead" in visit(f"confirm?action=redrive&queue={half.queue}").text
         address = visit("calls?state=dead").link("Retry all that match")
         plain = visit(address)
-        assert "2 calls have undone their steps" in plain.text
+        assert "and 1 more: the call has undone its steps" in plain.text
         assert 'name="from_step" value="&lt;flight&gt;"' in plain.source
         assert visit(f"{address}&from_step=card").forms == []
         page = visit(f"{address}&from_step=<flight>")

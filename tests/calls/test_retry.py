@@ -62,7 +62,7 @@ def test_retry_all_from_a_step_judges_each_dead_call(app, trips, monkeypatch, ca
         queued = trips.trip.send(session)
         assert app.tasks.retry_all(session, task=trips.trip, from_step="<flight>") == 2
         [warning] = [message for message in caplog.messages if "retry_all has refused 2 of 4 calls" in message]
-        assert f"{refused[0].ref}: expected a stored step, found '<flight>'" in warning
+        assert f"{refused[0].ref}: expected one of the stored steps 'quote', found '<flight>'" in warning
         assert f"{refused[1].ref}: the step '<flight>' would lose its pending undo" in warning
         assert app.tasks.cancel(session, queued)
         trips.broken = set()
@@ -87,10 +87,11 @@ def test_retry_all_from_a_step_needs_a_name_and_a_condition(app):
         app.tasks.retry_all(app.engine, from_step="card")
 
 
-def test_a_plain_retry_of_an_undone_call_says_that_it_has_run_no_step(app, trips, caplog):
+def test_a_redrive_of_an_undone_call_says_that_it_has_run_no_step(app, trips, caplog):
     sent = trips.start(trips.trip, "hotel")
     for _ in range(2):
-        app.tasks.retry(app.engine, sent)
+        assert not app.tasks.retry(app.engine, sent)
+        app.tasks.repository(app.engine, sent.queue).redrive([sent.id])
         assert trips.work() == []
     assert app.tasks.status(app.engine, sent).error == "OSError: hotel is down"
     assert caplog.text.count("Retry it from the step '<flight>'") == 2

@@ -111,23 +111,19 @@ def test_a_retry_changes_the_dead_and_the_delayed_calls_and_names_the_others(eng
     assert states(engine, delayed, waiting) == ["succeeded", "queued"]
 
 
-@pytest.mark.parametrize(
-    ("button", "result", "state"),
-    [(0, "Cancelled 1 call.", "succeeded"), (1, "Cancelled 1 call and 1 waiting call.", "cancelled")],
-)
-def test_a_cancellation_shows_its_effects_and_can_include_the_waiting_calls(engine, button, result, state):
+def test_a_cancellation_shows_its_effects(engine):
     dead, unticked = dead_calls(engine, 2)
     waiting = notify.options(after=dead).send(engine)
     work(engine)
     with browsing(engine) as visit:
         page = visit(confirmation("cancel", dead) + "&list=dead-letters?queue=default")
-        assert f"will then start: {waiting.ref}." in page.text
+        assert f"will be cancelled too: {waiting.ref}." in page.text
         assert page.link("Back") == "dead-letters?queue=default"
-        listing = visit(page.forms[button], "POST")
-        assert result in listing.text
+        listing = visit(page.forms[0], "POST")
+        assert "Cancelled 1 call." in listing.text
         assert boxes(listing) == {unticked.ref}
     work(engine)
-    assert states(engine, dead, unticked, waiting) == ["cancelled", "dead", state]
+    assert states(engine, dead, unticked, waiting) == ["cancelled", "dead", "cancelled"]
 
 
 @pytest.mark.parametrize(("action", "result"), [("retry", "Retried 1 call."), ("cancel", "Cancelled 1 call.")])

@@ -85,7 +85,7 @@ def test_a_dead_letter_shows_its_steps_and_the_call_that_it_holds_back(engine):
         assert f"waits for the call {dead.ref}" in view.explain(id=waiting.id, queue="default").sentence
     with browsing(engine) as get:
         page = get(f"confirm?action=delete-dead&queue=default&id={dead.id}")
-        assert f"will then start: {waiting.ref}" in page.text
+        assert f"will be cancelled too: {waiting.ref}" in page.text
     for is_shown in (True, False):
         with browsing(engine, show_payloads=is_shown) as get:
             text = get(f"call?ref={dead.ref}").text

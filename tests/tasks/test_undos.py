@@ -108,10 +108,11 @@ def test_steps_are_undone_newest_first_after_the_last_attempt(each_app, caplog):
             flow.note("uncommitted")
 
     call = trip(app, then, before_undo=app.calls.append)
-    for _ in range(2):  # the retry runs no step
+    for _ in range(2):  # the redrive runs no step
         app.drain()
         assert (app.notes(), app.reasons()) == (UNDONE, ["LookupError: no rooms"])
-        app.tasks.retry(app.engine, call)
+        assert not app.tasks.retry(app.engine, call)
+        app.tasks.repository(app.engine, call.queue).redrive([call.id])
 
     assert app.calls == ["left", "left", "car", "flight", "left"]
     assert caplog.text.count("the call had undone its steps. Retry it from the step 'flight'") == 1
