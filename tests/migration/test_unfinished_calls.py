@@ -84,7 +84,7 @@ def test_a_downgrade_names_the_unfinished_calls_and_goes_on_with_drop_data(shop,
     assert refused.value.field == "drop_data"
     assert (
         ": 1 sleeping in the queue mails, 1 waiting for a limit in the queue default, 1 waiting for a signal in the"
-        " queue mails, 2 waiting with after= in the queue default, 4 with steps in the queue mails, 2 with steps in"
+        " queue mails, 2 waiting for other calls in the queue default, 4 with steps in the queue mails, 2 with steps in"
         " the queue orders. Let these calls finish, or cancel them"
     ) in str(refused.value)
     assert shop.has_steps()
