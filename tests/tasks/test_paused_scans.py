@@ -139,7 +139,7 @@ def test_more_dependents_than_one_batch_all_start(app, polling):
     with app.sessions.begin() as session:
         dependencies = record.options(delay=DAY).send_many(session, [{}] * (BATCH + 1))
         for dependency in dependencies:
-            record.options(after=dependency).send(session)
+            record.options(after=dependency, despite_cancelled=True).send(session)
     with app.running():
         polling.wait()
         with app.sessions.begin() as session:
@@ -148,11 +148,11 @@ def test_more_dependents_than_one_batch_all_start(app, polling):
 
 
 @mysql_in_ci("app")
-def test_a_call_starts_whose_dependency_the_application_cancels(app, polling):
+def test_a_call_that_accepts_a_cancellation_starts_when_the_application_cancels(app, polling):
     record = app.recorder()
     dependencies = record.options(delay=DAY).send_many(app.engine, [{}] * 3)
     for dependency in dependencies:
-        record.options(after=dependency).send(app.engine, dependency.id)
+        record.options(after=dependency, despite_cancelled=True).send(app.engine, dependency.id)
     oldest, middle, newest = dependencies
     with app.running(), polling.without_scans():
         for dependency in (oldest, newest, middle):  # the last one does not widen the range of the cancelled ids
@@ -161,9 +161,9 @@ def test_a_call_starts_whose_dependency_the_application_cancels(app, polling):
             polling.wait()
 
 
-def test_a_call_starts_after_the_task_of_its_cancelled_dependency_in_an_ordered_queue(app, polling):
+def test_a_cleanup_starts_after_the_task_of_its_cancelled_dependency_in_an_ordered_queue(app, polling):
     running = blocking(app, queue="orders").send(app.engine, "first")
-    app.recorder().options(after=running).send(app.engine, "second")
+    app.recorder().options(after=running, despite_dead=True).send(app.engine, "second")
     events = []
     with app.running(on_event=lambda event: events.append(event.name)), polling.without_scans():
         app.tasks.cancel(app.engine, running)
