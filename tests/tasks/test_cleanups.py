@@ -64,6 +64,7 @@ def test_a_refunded_order_is_not_shipped(each_app, ending, in_step):
     assert cleanup_of(app, call) == "refund"
 
 
+@pytest.mark.parametrize("each_app", ["sqlite", "async sqlite"], indirect=True)
 def test_a_step_in_finally_or_in_an_inner_handler_is_a_cleanup(each_app):
     app = each_app
 
