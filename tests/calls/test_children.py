@@ -38,6 +38,7 @@ class Orders:
             steps.wait_for("charged", [*self.children, *also_for])
 
         sent = self.app.tasks.task(atomic=False)(fulfil).send(self.app.engine)
+        self.app.drain(queues=["default"])  # the workflow waits before a child of another queue starts
         self.settle()
         return sent
 
@@ -82,6 +83,7 @@ def test_a_rollback_restores_the_children(app, orders):
 
 
 def test_a_child_runs_its_undos_and_takes_its_own_children_with_it(app, orders):
+    app.clock.advance(time.time() - app.clock() + 600)  # what a command makes due by the real time must be due
     grandchildren = []
 
     @app.task(atomic=False)
@@ -92,7 +94,6 @@ def test_a_child_runs_its_undos_and_takes_its_own_children_with_it(app, orders):
 
     workflow = orders.place(pay)
     said = command(app, f"cancel {workflow.ref}").stderr
-    app.clock.advance(time.time() - app.clock() + 1)  # the command has used the real time
     orders.settle()
 
     [child], [grandchild] = orders.children, grandchildren
