@@ -274,7 +274,7 @@ def test_a_cancellation_just_before_the_outcome_is_stored_wins(each_app, monkeyp
 def test_undos_obey_pauses_and_hold_back_other_calls_but_ignore_rates_and_deadlines(app):
     refuse, limit = failing([], "undo", OSError), qstore.Limit(rate=1, period=3600)
     call = trip(app, sleeps, before_undo=lambda _: refuse(), limit=limit, expires=10)
-    app.writer(queue="reports").options(after=[call]).send(app.engine, "next")
+    app.writer(queue="reports").options(after=[call], despite_cancelled=True).send(app.engine, "next")
     app.drain()
     app.clock.advance(20)
     app.queue("default").pause()
@@ -385,7 +385,7 @@ def test_the_replay_of_an_undone_call_commits_nothing(app, in_test):
 
     call = trip(app, then)
     app.drain()
-    app.tasks.retry(app.engine, call)
+    app.queue(call.queue).redrive([call.id])
     if in_test:
         with app.sessions.begin() as session, pytest.raises(qstore.Reject, match="no visa"):
             app.tasks.drain(session)
