@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 import qstore
-from qstore.calls.steps import Checkpoint, Steps
+from qstore.calls.steps import Checkpoint, Kind, Steps
 from qstore.calls.steps.cleanups import fatal_cleanup
 from tests.support.application import BOTH_KINDS
 from tests.support.workflows import drain_in, failing, in_session, pass_sleeps, state_of, step_with, workflow
@@ -275,7 +275,7 @@ def test_a_second_drain_in_a_test_does_not_pass_the_cleanup(each_app):
     assert app.calls == ["charge", "ship", "refund"]
 
 
-OLD_ROWS = {
+OLD_ROWS: dict[str, tuple[Kind, str | None]] = {
     "charge": ("step", "{}"),
     "refund": ("step", "{}"),
     "pause": ("sleep", None),
