@@ -29,7 +29,7 @@ class Redriver:
         def change(queue: Any, chosen: Sequence[int]) -> int:
             if dead_by is None:
                 return int(queue.redrive(chosen))
-            return internals(queue).change_dead("redrive", chosen, dead_by)
+            return int(internals(queue).change_dead("redrive", chosen, dead_by))
 
         def retry(stores: CallStores) -> int:
             refusals = retrying.plain_refusals(stores, name, ids)
