@@ -118,7 +118,7 @@ def test_waiting_calls_do_not_slow_down_limits_steps_and_cancellations():
         Starts(stores).resuming(call.queue, [call.id])
         assert limit.allows(stores, call, resumes=False)
         assert admit_if_free(stores, [limit], call, str(call.id))
-        assert cancel(stores, call.queue, [call.id]) == 1
+        assert cancel(stores, call.queue, [call.id]).calls == [call]
 
     with mysql.temporary(mysql.empty_database()) as url, disposed(create_engine(url, pool_size=1)) as engine:
         metadata.create_all(engine)
