@@ -12,7 +12,7 @@ from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.binds import Bind, engine_of, reading
 from qstore.backends.database.error_kinds import is_missing_table, note_store_error
-from qstore.backends.database.errors import display_name, in_one_line, search_path_advice, translating_errors
+from qstore.backends.database.errors import display_name, in_one_line, missing_table_advice, translating_errors
 from qstore.calls.rows import Rows, rows_of
 from qstore.common.clock import Clock
 from qstore.errors import FormatError
@@ -88,8 +88,8 @@ def connected(place: Place, transaction: Bind | None = None) -> Iterator[Connect
             note_store_error(error, engine)
             raise
         raise FormatError(
-            f"tables of {place.name} are missing.{search_path_advice(error, place.naming.schema)} Run your migrations,"
-            " or qstore.migrate.upgrade() with the same naming",
+            f"tables of {place.name} are missing.{missing_table_advice(error, place.naming.schema)} Run your"
+            " migrations, or qstore.migrate.upgrade() with the same naming",
             found=in_one_line(error),
             supported=ALL_FORMATS[place.store].marker,
             target=display_name(engine),
