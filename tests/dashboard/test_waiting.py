@@ -183,7 +183,7 @@ def test_the_page_of_signals_says_whether_a_signal_has_come(engine, monkeypatch)
         assert "No call waits" in awaited
         assert ('approved:17 sent {"by":"grace"}' in kept, "paid" in kept, "the first 1" in kept) == (True, False, True)
     with browsing(engine, show_payloads=False) as get:
-        assert "approved:17 sent hidden" in get("signals").text
+        assert "approved:17 received hidden" in get("signals").text
 
 
 def steps_on(page):

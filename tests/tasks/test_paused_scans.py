@@ -14,7 +14,7 @@ from qstore.calls.cancelling import cancel
 from qstore.calls.dependencies import Dependencies
 from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.polling import BATCH, Polls
-from qstore.calls.steps.signals import Signals
+from qstore.calls.steps.signals import Signal, Signals
 from qstore.calls.stored import CallId
 from qstore.tasks.running import limit_waking, scans, waking
 from qstore.tasks.running.scans import QUICK, Scan
@@ -26,6 +26,8 @@ from tests.tasks.kinds import SERVERS, mysql_in_ci
 pytestmark = pytest.mark.slow
 
 DAY = 86400
+
+PAID = Signal("paid", "17", kept_until=0, state=None)
 
 
 class Polling:
@@ -355,7 +357,7 @@ def test_a_call_resumes_whose_signal_came_from_a_process_without_its_queue(app, 
         wait_until_parked(app, 1)
         stores = app.tasks.call_stores(app.engine)
         stores.names = ["default"]
-        stores.transaction(lambda stores: Signals(stores).deliver("paid", "17"))
+        stores.transaction(lambda stores: Signals(stores).deliver(PAID, is_new=True))
         wait_until(lambda: app.calls == [17])
 
 
@@ -370,7 +372,7 @@ def test_woken_calls_do_not_hide_a_call_that_its_signal_could_not_wake(app):
     with app.engine.begin() as connection:
         other_service = app.tasks.call_stores(connection)
         other_service.names = ["reports"]
-        Signals(other_service).deliver("paid", "17")
+        Signals(other_service).deliver(PAID, is_new=True)
 
     assert Polls(stores).poll().signalled == [CallId("default", last)]
 

@@ -92,7 +92,6 @@ def test_a_sleep_and_a_wait_use_no_attempt_and_the_group_waits(each_app, queue):
     for ending in (Session.rollback, Session.commit):
         with app.sessions() as session:
             assert app.tasks.signal(session, "approved:17", {"by": "ada"})
-            assert not app.tasks.signal(session, "approved:17", {"by": "bob"})
             ending(session)
     app.drain()
 

@@ -56,9 +56,8 @@ def _save_sql(sql: Dialect, *, if_renewed: bool = False) -> str:
 @cache
 def _ending_waits(sql: Dialect, condition: str) -> Change:
     assignments = f"kind = {sql.as_text(':kind')}, result = {sql.as_text(':value')}, until = {sql.now}"
-    return Change(
-        "steps", f"{of_calls(sql)} AND {sql.limit_lock_wait} AND {condition}", assignments, skips_locked=False
-    )
+    is_open = f"{of_calls(sql)} AND {sql.limit_lock_wait} AND {condition}"
+    return Change("steps", is_open, assignments, returning="message_id, name", skips_locked=False)
 
 
 @cache
@@ -197,10 +196,14 @@ class Steps(Table):
         change = Change("steps", f"{of_call(sql)} AND {is_later}", skips_locked=False)
         self._apply(change, queue=queue, id=id, start=started_at)
 
-    def end_waits(self, queue: str, ids: Sequence[int], value: str | None) -> None:
-        """End the open wait of each of these calls with the JSON `value` of its signal, or with None as a timeout."""
+    def end_waits(self, queue: str, ids: Sequence[int], value: str | None) -> dict[int, str]:
+        """End the open wait of each of these calls with the JSON `value` of its signal, or with None as a timeout.
+
+        Returns the name of the wait for each id.
+        """
         kind = "no signal" if value is None else "signal"
-        self._apply(_ending_waits(self._sql, "kind = 'waiting'"), queue=queue, ids=ids, kind=kind, value=value)
+        rows = self._apply(_ending_waits(self._sql, "kind = 'waiting'"), queue=queue, ids=ids, kind=kind, value=value)
+        return {int(id): str(name) for id, name in rows}
 
     def end_wait_for_calls(self, queue: str, id: int, digest: str, failure: str | None) -> None:
         """End the wait for the list of calls that has this digest. `failure`: the JSON of a `Failure`."""
