@@ -38,9 +38,10 @@ class Started:
 
 
 class Ended(NamedTuple):
-    """The function of a task has ended. `seen`: the value or the error of each step, by name."""
+    """The function of a task has ended. By step: its value or error, and the ref of the child that it has sent."""
 
     seen: dict[str, Any]
+    children: dict[str, str]
 
 
 class Release:
@@ -114,12 +115,16 @@ class Release:
         self.reports.put(started)
         plan = await _ignoring_cancellation(started.plan) if is_async else started.plan.result()
         seen: dict[str, Any] = {}
+        children: dict[str, str] = {}
 
         async def work(name: str) -> int:
             if session is not None:
                 await _result(session.execute(insert(EFFECTS).values(ref=message.ref, name=name)))
                 await _result(effects_topic(self.tasks, session).publish((message.ref, name)))
             plan.fail_at(name)
+            if name in plan.children:
+                child = await _result(self.tasks[plan.children[name].name].send(session, number=plan.token))
+                children[name] = child.ref
             return plan.token
 
         async def take(step: Step) -> Any:
@@ -145,7 +150,7 @@ class Release:
                 await _result(self.tasks.cancel_all(session, arguments={"owner": plan.cancels}))
             return plan.token
         finally:
-            self.reports.put(Ended(seen))
+            self.reports.put(Ended(seen, children))
 
 
 async def _ignoring_cancellation(plan: Future[Plan]) -> Plan:

@@ -40,7 +40,9 @@ class Choices(Random):
 
     def definitions(self) -> list[Definition]:
         shared = self._limit("shared")
-        return [self._definition(name, shared) for name in ("first", "second", "third")[: self.randint(2, 3)]]
+        names = ("first", "second", "third")[: self.randint(2, 3)]
+        self._definitions = [self._definition(name, shared) for name in names]
+        return self._definitions
 
     def _definition(self, name: str, shared: qstore.Limit) -> Definition:
         has_steps = self.chance(0.7, "steps") or self.chance(0.8, "workflows") or self.chance(0.8, "undos")
@@ -110,7 +112,9 @@ class Choices(Random):
             options |= {"delay": self.choice(DURATIONS)} if self.chance(0.7) else {"at": self._time(model)}
         if "unique" not in options and model.calls and self.chance(0.55, "after"):
             options["after"] = [self.call(model) for _ in range(self.randint(1, 3))]
-            options["despite_dead"], options["despite_cancelled"] = self.chance(0.3), self.chance(0.5)
+            options["despite_dead"] = self.chance(0.3)
+            if self.chance(0.5):
+                options["despite_cancelled"] = self.chance(0.5)
         return options
 
     def _time(self, model: Model) -> datetime:
@@ -139,6 +143,10 @@ class Choices(Random):
         plan = Plan(token, lists={step.name: self._list(call, step, model, code) for step in waits})
         if is_calm:
             return plan
+        if waits and task.has_session and call.sent_by is None:
+            known = [each for each in self._definitions if each.name in code.tasks]
+            senders = [step for step in task.steps if step.kind == "run"]
+            plan = plan._replace(children={step.name: self.choice(known) for step in senders if self.chance(0.6)})
         if self.chance(0.45, "failures") or (
             task.steps and (self.chance(0.6, "workflows") or self.chance(0.5, "undos"))
         ):
@@ -153,6 +161,12 @@ class Choices(Random):
         """Return the refs for a `wait_for`. `tasks.drain` does not report when it drops a call, so it gets no such."""
         if step.name in call.steps:
             return [each.ref for each in call.steps[step.name].calls]
-        calls = [each for _ in range(self.randint(2, 4)) if (each := self.call(model)).queue in code.queues]
+        calls = [self.call(model) for _ in range(self.randint(2, 4))]
+        children = [each for each in model.calls.values() if each.sent_by is call]
+        if step.despite_dead:  # whether the call still waits for a dead child depends on when a worker has looked
+            calls = [each for each in calls if each not in children]
+        else:
+            calls += children
+        calls = [each for each in calls if each.outcome.queue in code.queues and each.queue in code.queues]
         calls = [each for each in calls if not (each is call or each.shares_group(call)) or self.chance(0.05)]
         return [each.ref for each in calls if not (model.in_test and model.may_be_dropped(each))]

@@ -12,10 +12,9 @@ import pytest
 from sqlalchemy.orm import Session
 
 import qstore
-from qstore.calls import deleting
 from tests.life_cycle.application import Release
 from tests.life_cycle.choices import DURATIONS, OWNERS, SIGNALS, Choices
-from tests.life_cycle.database import QUEUES, Database
+from tests.life_cycle.database import ORDERED, QUEUES, Database
 from tests.life_cycle.model import Model
 from tests.life_cycle.records import Call
 from tests.life_cycle.rows import Rows
@@ -155,7 +154,7 @@ class History:
         self._advance(self.random.seconds(self.model))
 
     def signal(self) -> None:
-        name, value, keep = self.random.choice(SIGNALS), next(self.numbers), self.random.choice((10, 10, 100))
+        name, value, keep = self.random.choice(SIGNALS), next(self.numbers), self.random.choice((10, 100, None, None))
         self.log.append(f"signal({name!r}, {value}, keep={keep})")
         assert self.tasks.signal(self.engine, name, value, keep=keep) == self.model.signal(name, value, keep)
 
@@ -198,7 +197,7 @@ class History:
             assert self.tasks.cancel(self.engine, call.ref) == self.model.cancel(call)
             return
         self.log.append(f"cancel_all(task={call.task.name!r})")
-        expected = sum(self.model.cancel(each) for each in self.model.calls.values() if each.task is call.task)
+        expected = self.model.cancel_all(each for each in self.model.calls.values() if each.task is call.task)
         assert self.tasks.cancel_all(self.engine, task=call.task.name) == expected
 
     def delete(self) -> None:
@@ -209,14 +208,15 @@ class History:
             def remove(queue: Any) -> object:
                 return queue.delete_dead_letters([call.id]) if call.state == "dead" else queue.delete(call.id)
 
-            is_awaited = any(call in each.awaited for each in self.model.having("queued"))
-            if is_awaited and self.random.chance(0.7):
-                self.log.append("  as an operator")
-                assert deleting.delete(self.tasks.call_stores(self.engine), call.queue, [call.id], remove)
-                self.model.delete_awaited(call)
+            if self.random.chance(0.75):
+                stores = self.tasks.stores
+                opener: Any = stores.transport if call.queue == ORDERED else stores.localqueue
+                assert remove(opener(self.engine, name=call.queue, clock=self.database.tasks_clock))
+                self.model.delete(call)
                 return
+            self.log.append("  in a program that knows no calls")
             assert remove(self.tasks.repository(self.engine, call.queue))
-            self.model.delete(call)
+            self.model.delete_unnoticed(call)
             self.rows.awaiting_sweep.add(call.ref)
 
     def retry(self) -> None:
@@ -226,13 +226,13 @@ class History:
             return
         if self.random.chance(0.25):
             self.log.append(f"retry {call}")
-            assert self.tasks.retry(self.engine, call.ref) or call.state != "dead"
-            self.model.retry(call)
+            was_dead = call.state == "dead"
+            assert self.tasks.retry(self.engine, call.ref) == self.model.retry(call) or not was_dead
             return
         if call.state == "dead" and self.random.chance(0.5):
             self.log.append(f"redrive {call}")
             assert self.tasks.repository(self.engine, call.queue).redrive([call.id]) == 1
-            self.model.retry(call)
+            self.model.redrive(call)
             return
         self.log.append(f"retry_all(task={call.task.name!r})")
         self.tasks.retry_all(self.engine, task=call.task.name)

@@ -9,10 +9,10 @@ from datetime import datetime
 from typing import Any
 
 from qstore import steps
-from tests.life_cycle.application import TICK
+from tests.life_cycle.application import TICK, Ended
 from tests.life_cycle.database import ORDERED
 from tests.life_cycle.draining import LEASE
-from tests.life_cycle.records import Call, Code, Run
+from tests.life_cycle.records import Call, Code, Run, Signal
 from tests.life_cycle.replay import Replay
 from tests.life_cycle.rules import DOOMED, Rules
 from tests.life_cycle.workflow import RETRY_DELAY, Definition, Plan
@@ -43,8 +43,11 @@ class Model(Rules):
         due = max(self.now, options["at"].timestamp()) if "at" in options else self.now + options.get("delay", 0)
         call = Call(task, arguments, queue, group if queue == ORDERED else None, due, _deadline(task, options, due))
         call.sent_at, call.first_due = self.now, due
-        call.despite_cancelled = options.get("despite_cancelled", True)
-        call.wait_for(options.get("after", ()), despite_dead=options.get("despite_dead", False))
+        despite_dead = options.get("despite_dead", False)
+        call.despite_cancelled = options.get("despite_cancelled", despite_dead or "after" not in options)
+        call.wait_for(options.get("after", ()), despite_dead=despite_dead)
+        if not (despite_dead or call.despite_cancelled):
+            call.needs_success_of = options["after"]
         if unique is None:
             return call
         if "unique_for" in options:
@@ -59,6 +62,7 @@ class Model(Rules):
             elif not options.get("replace"):
                 return old
             elif old.group != call.group:
+                old.successor = call
                 self._settle(old, "cancelled")
             else:
                 old.arguments, old.in_line_at = arguments, -math.inf
@@ -79,7 +83,7 @@ class Model(Rules):
         older = [each for each in self.calls.values() if (each.task.name, each.sent_with) == key]
         self.replaceable |= {latest, *(each for each in older if each.queue == latest.queue)}
         for each in self.replaceable.intersection(older):
-            each.has_newer = each is not latest
+            each.newer = None if each is latest else latest
 
     def _debounce(self, call: Call, due: float) -> None:
         if call.due > self.now:
@@ -116,6 +120,20 @@ class Model(Rules):
         return call
 
     def cancel(self, call: Call) -> bool:
+        children = [each for each in call.listed if each.sent_by is call and not each.has_ended]
+        is_cancelled = self._cancel_alone(call)
+        if is_cancelled:
+            self.cancel_all(children)
+        return is_cancelled
+
+    def cancel_all(self, calls: Iterable[Call]) -> int:
+        """Cancel calls in bulk, which loses no undo. Returns their number."""
+        chosen = [call for call in calls if not (call.has_ended or call.is_cancelling or call.is_dead_in_undos)]
+        for call in chosen:
+            self.cancel(call)
+        return len(chosen)
+
+    def _cancel_alone(self, call: Call) -> bool:
         if call.has_ended:
             return False
         if call.has_begun_undoable and not (call.state == "dead" and call.must_undo):
@@ -131,19 +149,30 @@ class Model(Rules):
 
     def _wake_for_undos(self, call: Call) -> None:
         if call.state == "dead":
-            self.retry(call)
+            self.redrive(call)
         call.due, call.in_line_at = min(call.due, self.now), -math.inf
         call.wait_for(())
 
     def delete(self, call: Call) -> None:
-        self._settle(call, "deleted")
-
-    def delete_awaited(self, call: Call) -> None:
         call.was_deleted = True
         self._settle(call, "cancelled")
 
-    def retry(self, call: Call) -> None:
-        """`retry_all` redrives a dead letter, and makes a call due unless it is parked."""
+    def delete_unnoticed(self, call: Call) -> None:
+        self._settle(call, "deleted")
+
+    def retry(self, call: Call) -> bool:
+        """A plain retry. Returns False if it could try nothing, or would pass a cleanup."""
+        if call.state == "dead":
+            has_undone_all = call.is_undoing and not call.is_cancelling and not call.pending_undos
+            has_cleaned_up = call.error_after_cleanup is not None and not call.must_undo
+            is_late = self.now > call.deadline and not call.has_begun_steps
+            if has_undone_all or has_cleaned_up or is_late:
+                return False
+        self.redrive(call)
+        return True
+
+    def redrive(self, call: Call) -> None:
+        """Redrive a dead letter, or make a call due unless it is parked."""
         if call.state == "dead":
             call.state, call.attempts, call.due, call.latest = "queued", 0, self.now, 0
             call.uncounted, call.has_lost_lease, call.has_extra_attempt = 0, False, False
@@ -158,35 +187,43 @@ class Model(Rules):
     def retry_from(self, call: Call, step: str) -> bool:
         """Retry a dead call from a step. Returns False if that is refused."""
         names = list(call.steps)
+        if call.failed_step is not None and call.failed_step not in names:
+            names.append(call.failed_step)
         if step not in names or call.is_cancelling:
             return False
         kept = names[: names.index(step)]
         if any(f"undo:{each}" in names for each in kept) or set(call.pending_undos) - set(kept):
             return False
         call.steps, call.is_undoing = {each: call.steps[each] for each in kept}, False
-        self.retry(call)
+        call.error_after_cleanup = None
+        self.redrive(call)
         return True
 
     def retry_failed_steps(self, call: Call) -> bool:
         """Retry a dead call with its failed steps. Returns False if that is refused."""
-        if call.must_undo:
+        if call.must_undo or call.error_after_cleanup is not None:
             return False
         for each in call.steps.values():
             if each.step.kind == "run" and each.error and not (each.is_handled or each.runs_again):
                 each.is_forgotten = True
-        self.retry(call)
+        self.redrive(call)
         return True
 
-    def signal(self, name: str, value: Any, keep: float) -> bool:
-        if self.kept_signal(name) is not None:
+    def signal(self, name: str, value: Any, keep: float | None) -> bool:
+        kept = self.kept_signal(name)
+        if kept is not None and not kept.waits:
             return False
-        self.signals[name] = value, self.now + keep
+        signal = Signal(value) if keep is None else Signal(value, self.now + keep)
+        self.signals[name] = signal
+        waits = {}
         for call in self.having("queued", "running", "dead"):
             if (wait := call.wait) and wait.step.signal == name and wait.result is None:
                 if wait.until > self.now:
                     wait.result, call.due = value, call.due if call.must_undo else self.now
-                else:
+                    waits[call] = wait.step.name
+                elif signal.is_lasting:
                     wait.late_values.append(value)
+        self.note_receipt(signal, waits)
         return True
 
     def advance(self, seconds: float) -> None:
@@ -213,6 +250,8 @@ class Model(Rules):
 
     def cancel_for_list(self, call: Call) -> None:
         assert self.is_doomed(call) or self.is_superseded(call), f"{call} is cancelled without a reason"
+        if self.is_superseded(call):
+            call.successor = call.newer
         self._settle(call, "cancelled")
 
     def postpone(self, call: Call, code: Code) -> None:
@@ -247,6 +286,8 @@ class Model(Rules):
         call.may_replay_early = False
         self._infer_drops(call.awaited)
         assert not (reason := self.obstacle(call)), f"{call} has started, but {reason}"
+        failed = [each for each in call.needs_success_of if each.outcome.state not in ("succeeded", "deleted")]
+        assert not failed, f"{call} has started, although {failed} did not succeed"
         assert not self.is_superseded(call), f"{call} has started, but a newer call was sent"
         assert arguments == {"number": 0, "owner": "ada"} | call.arguments, f"{call} has got {arguments}"
         if call.was_overtaken and attempt == 1:
@@ -267,18 +308,24 @@ class Model(Rules):
             call.unique = None
         return run
 
-    def end(self, run: Run, plan: Plan, seen: dict[str, Any], code: Code) -> str:
+    def end(self, run: Run, plan: Plan, ended: Ended, code: Code) -> str:
         """The function of a task has ended. Returns how: `stale`, or the result of `Replay.outcome`."""
         self.runs.remove(run)
         if not run.counts:
             run.call.surely_unread_since = math.inf
             return "stale"
         call = run.call
+        seen = ended.seen
         if self.times_out and (wait := call.wait) and wait.until > self.now and seen.get(wait.step.name) == "NoSignal":
             self.time_out(code)
         if (wait := call.wait_for_calls) and wait.step.name in seen:
             self._infer_drops(wait.calls)
-        outcome = Replay(self, run, plan, seen).outcome()
+        replay = Replay(self, run, plan, seen)
+        outcome = replay.outcome()
+        for name in plan.children.keys() & replay.finished:
+            child = self.send(plan.children[name], {"number": plan.token}, {})
+            child.sent_by = call
+            self.add(child, ended.children[name])
         self._conclude(call, plan, outcome, code)
         if call.is_cancelling and not run.knows_cancellation:
             call.was_revived = call.state == "dead"
@@ -307,8 +354,14 @@ class Model(Rules):
 
     def _infer_drops(self, earlier: Iterable[Call]) -> None:
         """`tasks.drain` has no events. That it has dropped calls shows only when one that waits for them goes on."""
-        for each in list(filter(self.may_be_dropped, earlier)) if self.in_test else ():
-            self._settle(each, "expired" if self.is_overdue(each) else "cancelled")
+        for call in list(filter(self.may_be_dropped, earlier)) if self.in_test else ():
+            if self.is_overdue(call):
+                self.expire(call)
+            elif self.is_superseded(call):
+                self.cancel_for_list(call)
+                self._infer_drops([call.outcome])
+            else:
+                self._settle(call, "cancelled")
 
     def _check_turn(self, call: Call, key: object) -> None:
         """An older call with several limits can wait in another line, so it can be overtaken."""
@@ -326,9 +379,9 @@ class Model(Rules):
             call.result = plan.token
             self.effects[call.ref, "end"] += call.task.has_session
             self._settle(call, "succeeded")
-            for other in self.calls.values():
-                if plan.cancels and other.arguments.get("owner") == plan.cancels and other.queue in code.queues:
-                    self.cancel(other)
+            if plan.cancels:
+                owned = [other for other in self.calls.values() if other.arguments.get("owner") == plan.cancels]
+                self.cancel_all(other for other in owned if other.queue in code.queues)
         elif outcome == "cancelled":
             call.attempts -= 1
             self._settle(call, "cancelled")

@@ -60,7 +60,7 @@ class Call:
     deadline: float
     ref: str = ""
     state: str = "queued"
-    """One of the six states, or `deleted`."""
+    """One of the six states, or `deleted` if a program that knows no calls has deleted its message."""
     attempts: int = 0
     uncounted: int = 0
     """The attempts before the one that has last kept the result or the error of a step."""
@@ -74,9 +74,14 @@ class Call:
     sent_with: str | None = None
     """The key, also afterwards."""
     was_deleted: bool = False
-    """Whether an operator's deletion has cancelled the call."""
-    has_newer: bool = False
-    """Whether a later send with `replace=True` has gone to another call."""
+    """Whether a deletion has cancelled the call."""
+    newer: "Call | None" = None
+    """Another call, to which a later send with `replace=True` has gone."""
+    successor: "Call | None" = None
+    """The newer call for which this one was cancelled."""
+    sent_by: "Call | None" = None
+    needs_success_of: Sequence["Call"] = ()
+    """The list of a plain `after=`."""
     listed: Sequence["Call"] = ()
     """The list of `after=` or of `wait_for`, until the next run."""
     awaited: set["Call"] = field(default_factory=set)
@@ -94,6 +99,10 @@ class Call:
     was_revived: bool = False
     """Its run has died without noticing a cancellation, and the worker has yet to report that dead letter."""
     was_rejected: bool = False
+    error_after_cleanup: str | None = None
+    """The error that has left the task after a step had finished in its `except` or `finally` block."""
+    failed_step: str | None = None
+    """The step whose error has ended the last run."""
     result: int | None = None
     has_lost_lease: bool = False
     has_extra_attempt: bool = False
@@ -127,6 +136,15 @@ class Call:
     @property
     def has_ended(self) -> bool:
         return self.state in ENDS
+
+    @property
+    def outcome(self) -> "Call":
+        """The call whose end counts for the calls that wait for this one."""
+        return self if self.successor is None else self.successor.outcome
+
+    @property
+    def is_dead_in_undos(self) -> bool:
+        return self.state == "dead" and self.must_undo and bool(self.pending_undos)
 
     @property
     def must_undo(self) -> bool:
@@ -198,8 +216,28 @@ class Call:
     def look_at_list(self) -> None:
         if self.has_ended:
             return
-        self.awaited = {each for each in self.awaited if each.holds_back(self)}
+        self.listed = [each.outcome for each in self.listed]
+        self.awaited = {each.outcome for each in self.awaited if each.outcome.holds_back(self)}
         self.was_free |= bool(self.listed) and not self.awaited and not self.failures
+
+
+@dataclass
+class Signal:
+    """A signal without `keep` outlasts each history. Its first receipt spends it."""
+
+    value: Any
+    until: float = math.inf
+    waits: dict[Call, str] = field(default_factory=dict)
+    """The calls of the first receipt, each with the name of its wait."""
+    earlier_calls: Collection[Call] = ()
+    """The calls that were sent before that receipt."""
+
+    @property
+    def is_lasting(self) -> bool:
+        return self.until < math.inf
+
+    def counts_for(self, call: Call, wait: str) -> bool:
+        return not self.waits or (call in self.earlier_calls and self.waits.get(call, wait) == wait)
 
 
 @dataclass(eq=False)

@@ -32,7 +32,10 @@ class Replay:
         self._interruption: BaseException | None = None
         self._unkept: Record | None = None
         """The error of the last step."""
-        self._has_kept_error = False
+        self._cleaned_up: list[BaseException] = []
+        """The errors in whose `except` or `finally` blocks a step has finished."""
+        self.finished: list[str] = []
+        """The steps whose functions have returned in this run."""
 
     def outcome(self) -> str:
         """Return how the run ends: `returned`, `parked`, `step retry`, `cancelled`, or a key of `ERRORS`."""
@@ -43,6 +46,7 @@ class Replay:
             self._plan.fail_at("end")
         except (Exception, Parked, StepRetry, OnlyUndos) as raised:  # noqa: BLE001  the errors of a plan have several classes
             error = raised
+        call.failed_step = self._unkept.step.name if self._unkept and error else None
         if call.is_undoing:
             return self._undo()
         assert self._seen == expected, f"the steps of {call} have given {self._seen}, expected {expected}"
@@ -75,10 +79,27 @@ class Replay:
             self._begin_undos()
             return "parked" if misses_undo else self._undo()
         self._renew()
+        if not isinstance(error, qstore.Retry):
+            has_fallback = carried is not None and any(carried.error in _contexts(it) for it in self._cleaned_up)
+            if self._follows_cleanup(error, only_own=carried is not None and not has_fallback):
+                call.error_after_cleanup = str(error)
+                return "reject"
+            if has_fallback:  # the next run continues the `except` block
+                return outcome
         if carried and carried is not self._unkept:
             names = list(call.steps)
             carried.is_forgotten = set(missed).isdisjoint(names[names.index(carried.step.name) :])
         return outcome
+
+    def _follows_cleanup(self, error: BaseException, *, only_own: bool) -> bool:
+        """Whether a step has finished in a block that has handled this error, or the task's own error before it."""
+        leaving = list(takewhile(self._is_own, _contexts(error))) or [error]
+        cleaned_up = filter(self._is_own, self._cleaned_up) if only_own else self._cleaned_up
+        return any(each in leaving for handled in cleaned_up for each in _contexts(handled))
+
+    def _is_own(self, error: BaseException) -> bool:
+        """Whether an error comes from the task's own code, and not from a step or a wait."""
+        return not any(record and record.error is error for record in (self._unkept, *self._call.steps.values()))
 
     def _notice_cancellation(self) -> None:
         self._current.knows_cancellation = True
@@ -119,9 +140,12 @@ class Replay:
             self._interruption = self._interruption or handled
         if self._interruption is not None:
             raise self._interruption
+        if call.error_after_cleanup is not None and not call.is_cancelling:
+            self._interruption = qstore.Reject(call.error_after_cleanup)
+            raise self._interruption
         if self._unkept is not None:
             self._keep(self._unkept)
-            self._unkept, self._has_kept_error = None, True
+            self._unkept = None
         for each in call.steps.values():
             each.is_handled |= handled is not None and each.error is handled
         record = call.steps.get(step.name)
@@ -137,6 +161,8 @@ class Replay:
             raise
         if record.error is not None:
             raise record.error
+        if handled is not None and step.kind == "run":
+            self._cleaned_up.append(handled)
         return record.result
 
     def _run(self, step: Step, earlier: Record | None) -> Record:
@@ -161,6 +187,7 @@ class Replay:
             return failed
         self._keep(record := Record(step, result=self._plan.token))
         self._rules.effects[self._call.ref, step.name] += self._call.task.has_session
+        self.finished.append(step.name)
         return record
 
     def _sleep(self, step: Step, record: Record | None) -> Record:
@@ -170,19 +197,27 @@ class Replay:
             self._call.due = record.until
             raise Parked
         record.is_open = False
-        if self._rules.in_test and self._has_kept_error:
+        if self._rules.in_test:
             raise Parked
         return record
 
     def _wait(self, step: Step, record: Record | None) -> Record:
         now, seen = self._rules.now, self._seen.get(step.name)
         record = record or self._note(Record(step, is_open=True, until=now + step.seconds))
-        record.result = record.result or (seen if seen in record.late_values else self._rules.kept_signal(step.signal))
+        record.result = record.result or (seen if seen in record.late_values else self._receive(step))
         if record.result is None and record.until > now:
             self._call.due = record.until
             raise Parked
         record.close(None if record.result else steps.NoSignal())
         return record
+
+    def _receive(self, step: Step) -> Any:
+        """Return the value of a kept signal that counts for this wait, or None."""
+        signal = self._rules.kept_signal(step.signal)
+        if signal is None or not signal.counts_for(self._call, step.name):
+            return None
+        self._rules.note_receipt(signal, {self._call: step.name})
+        return signal.value
 
     def _wait_for(self, step: Step, record: Record | None) -> Record:
         call = self._call
@@ -224,6 +259,11 @@ class Replay:
         records = [self._unkept, *self._call.steps.values()]
         failed = [each for each in records if each and each.step.kind == "run" and each.error]
         return next((each for cause in (error, error.__context__) for each in failed if each.error is cause), None)
+
+
+def _contexts(error: BaseException) -> list[BaseException]:
+    """Return an error, and the errors that the task was handling when it was raised."""
+    return [error] if error.__context__ is None else [error, *_contexts(error.__context__)]
 
 
 def _outcome_of(error: BaseException) -> str:

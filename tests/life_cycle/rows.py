@@ -80,7 +80,8 @@ class Rows:
             if "keep_result" in call.task.options:
                 assert self._tasks[call.task.name].result(self._engine, call.ref) == call.result
         assert not self._read(f"SELECT * FROM {self._table('starts')}")
-        assert not self._read(f"SELECT * FROM {self._table('signals')}")
+        kept = {name for name, signal in self._model.signals.items() if not signal.is_lasting}
+        assert {name for (name,) in self._read(f"SELECT name FROM {self._table('signals')}")} == kept
         results = {key.removeprefix("qstore:result:") for key in self._keys("result")}
         assert results == {call.ref for call in self._model.having("succeeded") if "keep_result" in call.task.options}
 

@@ -2,9 +2,8 @@
 
 import math
 from collections import Counter, defaultdict
-from typing import Any
 
-from tests.life_cycle.records import Call, Code, Run
+from tests.life_cycle.records import Call, Code, Run, Signal
 
 DOOMED = "a call in its list was cancelled or has expired"
 
@@ -20,7 +19,7 @@ class Rules:
         self.starts: defaultdict[object, list[float]] = defaultdict(list)
         """The times at which runs have started, by the key of their limit."""
         self.effects: Counter[tuple[str, str]] = Counter()
-        self.signals: dict[str, tuple[Any, float]] = {}
+        self.signals: dict[str, Signal] = {}
 
     def having(self, *states: str) -> list[Call]:
         return [call for call in self.calls.values() if call.state in states]
@@ -35,7 +34,7 @@ class Rules:
     def is_superseded(self, call: Call) -> bool:
         """Whether a call must give way to a newer call with its key."""
         goes_on = call.is_cancelling or not all(each.runs_again for each in call.steps.values())
-        return call.state == "queued" and call.has_newer and not goes_on
+        return call.state == "queued" and call.newer is not None and not goes_on
 
     def may_be_dropped(self, call: Call) -> bool:
         """Whether a drain can end a call without running any task."""
@@ -47,9 +46,14 @@ class Rules:
             or (is_in_chain and any(map(self.may_be_dropped, call.listed)))
         )
 
-    def kept_signal(self, name: str) -> Any:
-        value, until = self.signals.get(name, (None, 0))
-        return value if until > self.now else None
+    def kept_signal(self, name: str) -> Signal | None:
+        signal = self.signals.get(name)
+        return signal if signal is not None and signal.until > self.now else None
+
+    def note_receipt(self, signal: Signal, waits: dict[Call, str]) -> None:
+        if not (signal.is_lasting or signal.waits):
+            signal.waits = waits
+            signal.earlier_calls = set(self.calls.values())
 
     def out_of_reach(self, call: Call) -> str | None:
         """Return why no worker may get the message of a call."""

@@ -99,7 +99,7 @@ class Workers:
         ended = self._next_report()
         assert isinstance(ended, Ended), ended
         self.log.append(f"    {plan} sees {ended.seen}")
-        outcome = self.model.end(run, plan, ended.seen, code)
+        outcome = self.model.end(run, plan, ended, code)
         self.log.append(f"    {outcome}")
         return outcome
 

@@ -64,13 +64,14 @@ class Plan(NamedTuple):
     """What one run does. `token`: the result of its steps, the text of its errors, and its return value.
 
     `errors`: keys of `ERRORS`, by their place. `lists`: the refs for each `wait_for`.
-    `cancels`: an owner whose calls the task cancels at its end.
+    `cancels`: an owner whose calls the task cancels at its end. `children`: the task that a step sends, by its name.
     """
 
     token: int
     errors: Mapping[str, str] = {}
     lists: Mapping[str, Sequence[str]] = {}
     cancels: str | None = None
+    children: Mapping[str, Definition] = {}
 
     def fail_at(self, place: str) -> None:
         if place in self.errors:
