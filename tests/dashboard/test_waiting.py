@@ -172,7 +172,7 @@ def test_the_page_of_signals_says_whether_a_signal_has_come(engine, monkeypatch)
     with browsing(engine) as get:
         awaited, kept = sections(get)
         assert f"approved:17 waiting {call.ref} fulfil in 23 h" in awaited
-        assert ('<b>paid:4 sent "<i>card"' in kept, "approved" in kept) == (True, False)
+        assert ('<b>paid:4 lasting "<i>card"' in kept, "approved" in kept) == (True, False)
         assert get("signals").names.isdisjoint("bi")
         assert ["No " in text for text in sections(get, "?search=d:17")] == [False, True]
         assert ["No " in text for text in sections(get, "?search=%25")] == [True, True]
@@ -181,7 +181,9 @@ def test_the_page_of_signals_says_whether_a_signal_has_come(engine, monkeypatch)
         monkeypatch.setattr(import_module("qstore.dashboard.pages.signals"), "MOST_SIGNALS", 1)
         awaited, kept = sections(get)
         assert "No call waits" in awaited
-        assert ('approved:17 sent {"by":"grace"}' in kept, "paid" in kept, "the first 1" in kept) == (True, False, True)
+        assert 'approved:17 received {"by":"grace"}' in kept
+        assert "paid" not in kept
+        assert "the first 1" in kept
     with browsing(engine, show_payloads=False) as get:
         assert "approved:17 received hidden" in get("signals").text
 

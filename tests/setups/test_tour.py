@@ -54,6 +54,7 @@ KEPT_TABLES = re.compile(
     r"|.*_transport_group\w+|.*_localqueue_(given_back|redeliver\w+)"  # the queues tidy these during later calls
 )
 KEPT_KEYS = re.compile(r"qstore:(result|schedule|schedule-message|cancelled|latest|sent|sent-by|topic|entry):.*")
+SIGNAL = re.compile(r"qstore:signal:\w+")
 TRAIL = re.compile(r"qstore:trail:.*")
 
 
@@ -82,7 +83,7 @@ def leftovers(app):
     names = [name for name in app.tables_in(app.schema) if not KEPT_TABLES.fullmatch(name)]
     with app.owner.connect() as connection:
         keys = connection.scalars(select(app.tasks.stores.KvEntry.key))
-        left = Counter(TRAIL.sub("trails", key) for key in keys if not KEPT_KEYS.fullmatch(key))
+        left = Counter(SIGNAL.sub("receipts", TRAIL.sub("trails", key)) for key in keys if not KEPT_KEYS.fullmatch(key))
         for name in names:
             count = select(func.count()).select_from(table(name, schema=app.schema))
             left[name.rpartition("_activity_")[2]] += connection.scalar(count)
@@ -99,7 +100,7 @@ def take_tour(setup, database, folder, caplog):
         app.expect()
         assert surprises(app, caplog) == []
         other = setup is databases.TwoTasks  # its second Tasks also runs a workflow
-        until_they_expire = {"starts": 6, "signals": 2 + other, "trails": 7 + other}
+        until_they_expire = {"starts": 6, "signals": 2 + other, "receipts": 2 + other, "trails": 7 + other}
         assert leftovers(app) == until_they_expire
 
 

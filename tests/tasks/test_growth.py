@@ -83,7 +83,7 @@ def test_after_all_retentions_only_the_last_worker_is_left(app, monkeypatch):
     use_all_features(app)
     assert keys_of(app)
 
-    app.clock.advance(31 * DAY)
+    app.clock.advance(367 * DAY)  # a signal that no call receives stays for a year
     app.drain()
 
     assert keys_of(app) == ["qstore:cancelled-ids:default:0"]
