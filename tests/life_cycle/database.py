@@ -1,5 +1,6 @@
 """The database of the histories, with a clock that they move."""
 
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -76,7 +77,7 @@ class Database:
 @contextmanager
 def open_database(kind: str, folder: Path) -> Iterator[Database]:
     """`kind`: `sqlite`, `postgresql` or `mysql`, perhaps after `async`. On MySQL, requests are REPEATABLE READ."""
-    clock = ManualClock()
+    clock = ManualClock(time.time())  # on a server, a send to an ordered queue has the time of this machine
     with ExitStack() as stack:
         if kind.endswith("sqlite"):
             url = URL.create("sqlite", database=str(folder / "app.sqlite"))

@@ -1,5 +1,7 @@
 """A signal outlasts a long sleep, and its first receipt spends it."""
 
+import time
+
 import pytest
 from sqlalchemy.orm import Session
 
@@ -32,7 +34,9 @@ def refunds(app, queue="default"):
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 @pytest.mark.parametrize("is_early", [False, True])
 def test_a_call_that_is_sent_after_the_receipt_waits_for_a_new_signal(each_app, queue, is_early):
-    app, refund = each_app, refunds(each_app, queue)
+    app = each_app
+    app.clock.now = time.time()  # on a server, a send to an ordered queue has the time of this machine
+    refund = refunds(app, queue)
     refund.send(app.engine, "January")
     if not is_early:
         app.drain()
