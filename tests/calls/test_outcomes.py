@@ -314,3 +314,13 @@ def test_a_transfer_keeps_which_calls_were_cancelled(each_database, way, tmp_pat
     assert failed_ids(target, "default", [succeeded.id, cancelled.id]) == [cancelled.id]
     assert target.tasks.find(target.engine, state="cancelled") == []
     target.engine.dispose()
+
+
+def test_a_deletion_through_a_repository_follows_the_clock_of_a_test(app):
+    call = app.recorder().send(app.engine)
+    localkv = app.tasks.localkv(app.engine)
+    localkv.put("session", b"ada", ttl=60)
+    app.tasks.stores.localqueue(app.engine, name="default", clock=app.tasks.clock).delete(call.id)
+
+    assert localkv.get("session") == b"ada"
+    assert localkv.get_entry(f"qstore:cancelled:{call.ref}").expires_at / 1000 < app.clock() + 30 * 86_400
