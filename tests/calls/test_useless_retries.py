@@ -148,3 +148,12 @@ def test_the_deadline_does_not_stop_the_retry_of_a_workflow_that_has_begun(app, 
     call = dead.start(dead.mails.options(expires=60), "ada")
     app.clock.advance(120)
     assert app.tasks.retry(app.engine, call)
+
+
+@only_sqlite
+def test_explain_advises_no_retry_of_a_call_past_its_deadline(app, dead):
+    call = dead.late()
+    with qstore.open_view(app.engine) as view:
+        explanation = view.explain(ref=call.ref)
+    assert "so a retry changes nothing" in explanation.sentence
+    assert explanation.command == f"cancel PLACE {call.ref}"
