@@ -72,6 +72,7 @@ def test_calls_that_were_sent_before_the_receipt_all_get_the_signal(app):
 def test_a_signal_outlasts_a_long_sleep_but_counts_for_no_call_after_seven_days(app):
     refund = refunds(app)
     refund.send(app.engine, "asleep", sleep=14 * DAY)
+    refund.send(app.engine, "also asleep", sleep=14 * DAY)
     app.drain()
     app.tasks.signal(app.engine, "approved", 1)
     app.clock.advance(8 * DAY)
@@ -81,9 +82,11 @@ def test_a_signal_outlasts_a_long_sleep_but_counts_for_no_call_after_seven_days(
 
     app.clock.advance(7 * DAY)
     app.drain()
-    assert app.calls == [("asleep", 1)]
+    app.drain()
+    assert sorted(app.calls) == [("also asleep", 1), ("asleep", 1)]
+    assert Polls(app.tasks.call_stores(app.engine)).missed_signals() == []
 
-    app.clock.advance(3601)
+    app.clock.advance(7 * DAY + 3601)
     app.drain()
     assert "signals" not in app.rows_of_waiting()
 
