@@ -91,7 +91,7 @@ def _describe_failure(graph: WaitGraph, failure: Failure, *, has_begun: bool) ->
     need = f"needs the success of {failed}, which {failure.ending}"
     if has_begun:
         return f"Its wait {need}. So the wait raises CallFailed when the other calls have ended."
-    return f"It will never start, because it {need}. A worker cancels it when its other dependencies have ended."
+    return f"It will never start, because it {need}. A worker cancels it once all its dependencies have ended."
 
 
 def _describe_dead_chain(chain: list[str], ref: str, *, is_doomed: bool) -> str:
