@@ -164,7 +164,9 @@ class Application:
         """Return the keys that are stored in the localkv, also expired ones, except those that outlast their calls."""
         with self.sessions() as session:
             keys = session.scalars(select(self.tasks.stores.KvEntry.key))
-            return [key for key in keys if not key.startswith(("qstore:cancelled:", "qstore:latest:"))]
+            return [
+                key for key in keys if not key.startswith(("qstore:cancelled:", "qstore:latest:", "qstore:signal:"))
+            ]
 
 
 def message() -> qstore.CurrentMessage:
