@@ -117,7 +117,7 @@ def _in_queues(queues: Sequence[Tables], limit: int | None) -> Select[Any]:
     fields = {
         "task": task,
         "arguments": sql.arguments_in(parsed.c.message),
-        "sent_at": func.coalesce(parsed.c.stored_sent_at, sql.sent_at_in(parsed.c.message)),
+        "sent_at": func.coalesce(sql.sent_at_in(parsed.c.message), parsed.c.stored_sent_at),
         "first_start": sql.started_at_in(parsed.c.message),
     }
     return _select(_as_stored(parsed) | fields).where(task != constant(""))

@@ -23,6 +23,7 @@ from qstore.backends.checkouts import Use, used_for
 from qstore.calls.cancelling import wake_for_undos
 from qstore.calls.deadlines import longest_delay
 from qstore.calls.ending import end_calls, forget_postponements
+from qstore.calls.requeuing import Requeuing
 from qstore.calls.steps import Steps
 from qstore.calls.steps.runs import Runs
 from qstore.calls.steps.undos import marker_of
@@ -297,8 +298,9 @@ class CallJob(Job):
     def _changes(self, outcome: Outcome, duration: float) -> Iterator[Callable[[CallStores], None]]:
         """Yield the changes of the call's other rows, for an outcome other than a success.
 
-        A dropped call is ended. Otherwise, a call with steps stores its run time and its failed step, and a dead call
-        is ended. Last, a call that was cancelled during this attempt is made due for its undos.
+        A dropped call is ended. Otherwise, a call with steps stores its run time and its failed step, a retry moves
+        to the end of its queue, and a dead call is ended. Last, a call that was cancelled during this attempt is made
+        due for its undos.
         """
         stored = self._stored
         if stored is None:
@@ -313,6 +315,8 @@ class CallJob(Job):
             if self._call.step_log is not None:
                 failure = self._call.step_log.runner.failure(outcome)
             yield lambda stores: Runs(stores).save(stored, duration, uncounted, failure)
+        if outcome.kind == "failed":
+            yield lambda stores: Requeuing(stores).move_to_end(stored)
         if outcome.kind == "dead":
             yield partial(end_calls, calls=[stored], ending="dead")
         if self._call is not None and self._call.step_log is not None:
