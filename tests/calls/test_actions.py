@@ -41,6 +41,18 @@ def test_retry_all_changes_only_delayed_and_dead_calls(scene):
     assert scene.ask("retry_all", task="charge") == 0
 
 
+def test_only_a_retry_by_ref_starts_a_call_that_is_planned_for_later(each_app):
+    app, scene = each_app, Scene(each_app, "default")
+    planned = app.recorder().options(delay=3600).send(app.engine)
+
+    assert scene.calls.count(CallFilter(task="record"), to="retry").number == 0
+    assert scene.ask("retry_all", task="record") == 0
+    assert scene.ask("retry_all", state="queued") == 0
+    assert scene.queue.count_ready() == 0
+    assert scene.ask("retry", planned)
+    assert scene.queue.count_ready() == 1
+
+
 def test_actions_by_ref_leave_other_messages_alone(sync_scene):
     scene, no_call = sync_scene, sync_scene.store('{"cancelled":true}')
     scene.queue.dead_letter(scene.take(), "no kind")

@@ -237,7 +237,8 @@ class History:
         self.log.append(f"retry_all(task={call.task.name!r})")
         self.tasks.retry_all(self.engine, task=call.task.name)
         for each in self.model.calls.values():
-            if each.task is call.task:
+            is_planned = each.state == "queued" and each.attempts == 0
+            if each.task is call.task and not is_planned:
                 self.model.retry(each)
 
     def _retry_steps(self, call: Call) -> None:

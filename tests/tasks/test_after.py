@@ -116,10 +116,11 @@ def test_the_delay_and_the_deadline_of_a_waiting_call_hold(each_database):
 @pytest.mark.slow
 def test_a_retry_ends_the_delay_of_a_call_whose_dependencies_have_ended(each_app):
     app, record = each_app, each_app.recorder()
-    record.options(after=record.send(app.engine, "first"), delay=3600).send(app.engine, "second")
+    second = record.options(after=record.send(app.engine, "first"), delay=3600).send(app.engine, "second")
     assert app.drain() == 1
 
-    assert app.tasks.retry_all(app.engine, task=record) == 1
+    assert app.tasks.retry_all(app.engine, task=record) == 0
+    assert app.tasks.retry(app.engine, second)
 
     assert (app.drain(), app.calls) == (1, ["first", "second"])
 
