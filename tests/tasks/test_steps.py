@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import steps
+from qstore.tasks.running.call import current_call
 from tests.support.application import BOTH_KINDS, message, notes_in
 from tests.support.conditions import wait_until
 from tests.tasks.defining import note, steps_of
@@ -304,10 +305,11 @@ def test_a_task_stops_before_its_next_step_when_its_worker_shuts_down(each_app):
 
     def first():
         app.calls.append("first")
-        while not message().should_stop:
-            if app.is_async:
-                return asyncio.to_thread(wait_until, lambda: message().should_stop)
-            wait_until(lambda: message().should_stop)
+        attempt = current_call.get().attempt
+        if app.is_async:
+            return asyncio.to_thread(wait_until, lambda: attempt.is_stopping)
+        wait_until(lambda: attempt.is_stopping)
+        message().raise_if_stopped()  # it must not end the step, which would then run twice
         return None
 
     @app.task(atomic=False, max_attempts=1)

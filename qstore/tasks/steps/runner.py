@@ -20,7 +20,7 @@ from qstore.tasks.steps.state import RunState
 from qstore.tasks.steps.strict import with_place
 from qstore.tasks.steps.undos import Undos
 from qstore.worker.deciding import Outcome
-from qstore.worker.outcomes import storable
+from qstore.worker.outcomes import Interrupted, storable
 from qstore.worker.policy import MessageOptions
 from qstore.worker.sessions.scoped import LOST_CHANGES, has_lost_changes
 from qstore.worker.store.history import error_line
@@ -102,7 +102,9 @@ class StepRunner:
         raised instead.
         """
         checkpoints = self._checkpoints
-        checkpoints.message.raise_if_stopped()
+        # Also with `max_attempts=1`, because a stop between two steps repeats neither of them.
+        if checkpoints.attempt.is_abandoned or checkpoints.attempt.is_stopping:
+            raise Interrupted("the task has stopped early")
         if checkpoints.call.deadline is not None and not checkpoints.stored:
             checkpoints.store(BEGUN)  # marks the call as started, so that it no longer expires
         started_at = checkpoints.next_start()
