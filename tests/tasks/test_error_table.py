@@ -45,6 +45,7 @@ class Trial:
         self.time_out = time_out
         self.directory = directory
         self.tasks_defined = 0
+        self.options = {"atomic": False, "retry_on": Listed}
         self.has_failed = threading.Event()
 
     def run(self, *, is_workflow, failures=1, **options):
@@ -59,9 +60,10 @@ class Trial:
             if len(self.attempts) <= failures:
                 self.provoke(self, session)
 
-        options = {"retry_on": Listed, "retry_delay": 0, "keep_result": 86_400} | options
+        options = {"retry_delay": 0, "keep_result": 86_400} | self.options | options
+        is_workflow = is_workflow and options.get("atomic") is False  # an atomic task cannot have steps
 
-        @self.app.task(name=f"trip{self.tasks_defined}", atomic=False, **options)
+        @self.app.task(name=f"trip{self.tasks_defined}", **options)
         def trip(session: Session) -> None:
             if not is_workflow:
                 work(session)
@@ -107,6 +109,12 @@ def raising(error, **arguments):
         raise error(**arguments)
 
     return provoke
+
+
+def fail_after_commit(_trial, session):
+    session.add(Note(text="mailed"))
+    session.commit()
+    raise KeyError
 
 
 def failing(kind):
@@ -199,6 +207,8 @@ SERVERS = [POSTGRESQL, MYSQL]
 ERRORS = {
     "an exception that `retry_on` lists": (raising(Listed), SQLITE),
     "any other exception": (raising(KeyError), SQLITE),
+    "an exception after an [undone commit]": (fail_after_commit, [*SQLITE, *SERVERS]),
+    "an exception after an undone commit, with `atomic=True`": (fail_after_commit, SQLITE),
     "`Reject`": (raising(qstore.Reject), SQLITE),
     "`Retry`": (raising(qstore.Retry), SQLITE),
     "`Retry(count=False)`": (raising(qstore.Retry, count=False), SQLITE),
@@ -206,6 +216,7 @@ ERRORS = {
     "the task exceeds": (exceed_timeout, SQLITE),
     "a crash": (crash, SQLITE),
     "a shutdown": (shutdown, SQLITE),
+    "a shutdown whose grace period ends, with `max_attempts=1`": (shutdown, SQLITE),
     "`StepMisuse`": (misuse, SQLITE),
     "outage: a conflict": (failing("deadlock"), SERVERS),
     "outage: a lock timeout on SQLite": (locked_file, SQLITE),
@@ -220,6 +231,13 @@ ERRORS = {
     "another database: any other": (other_read_only_file, SQLITE),
 }
 """For the beginning of each row: how a run meets that error, and on which databases."""
+
+OPTIONS = {
+    "an exception after an [undone commit]": {},
+    "an exception after an undone commit, with `atomic=True`": {"atomic": True},
+    "a shutdown whose grace period ends, with `max_attempts=1`": {"atomic": False, "max_attempts": 1},
+}
+"""The options of the task, for the rows that name them."""
 
 
 def cases():
@@ -265,6 +283,7 @@ def test_a_worker_does_what_the_row_says(app, beginning, time_out, tmp_path):
     row = next(cells for error, cells in table().items() if error.startswith(beginning))
     provoke, _ = ERRORS[beginning]
     trial = Trial(app, provoke, time_out, tmp_path)
+    trial.options = OPTIONS.get(beginning, trial.options)
 
     assert is_retried(trial) == row["retried"]
     assert is_retried(trial, retry_on=()) == row["retried with `retry_on=()`"]

@@ -146,17 +146,33 @@ def test_waiting_for_a_connection_is_no_attempt(sync_shop, atomic, monkeypatch, 
     engine.dispose()
 
 
-@pytest.mark.parametrize("has_written", [False, True])
-def test_an_atomic_handler_that_fails_after_its_commit_gets_advice_once(shop, has_written, caplog):
-    def record_and_fail(session, _message):
+@pytest.mark.parametrize(
+    ("has_written", "options", "runs"),
+    [
+        (True, {}, 1),
+        (False, {}, 3),
+        (True, {"atomic": True}, 3),
+        (True, {"options_for": lambda _: {"atomic": True}}, 3),
+        (True, {"options_for": lambda _: {"retry_on": ConnectionError}}, 3),
+    ],
+)
+def test_a_handler_that_fails_after_its_commit_is_retried_only_by_choice(file_shop, has_written, options, runs):
+    started = []
+
+    def record_and_fail(session, message):
+        started.append(message)
         session.execute(text("INSERT INTO effects (message) VALUES (1)" if has_written else "SELECT 1"))
         session.commit()
         add(session, 2)
         session.flush()
         raise ConnectionError
 
-    drain(shop, record_and_fail, atomic=True, max_attempts=3)
-    assert caplog.text.count("give it atomic=False") == has_written
+    file_shop.send("a")
+    file_shop.worker(record_and_fail, retry_delay=0, max_attempts=3, **options).drain()
+
+    [(_, reason)] = file_shop.dead_letters()
+    assert len(started) == runs
+    assert ("atomic=False" in reason) == (runs == 1)
 
 
 @pytest.mark.parametrize("limit", [0, 3600])

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from pydantic import TypeAdapter
+from sqlalchemy import Engine
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session, scoped_session
 
@@ -46,6 +47,7 @@ from qstore.worker.policy import RetryPolicy, check_retry_delay
 from qstore.worker.runtime import entered
 from qstore.worker.sessions.lock_advice import watch_lock
 from qstore.worker.settings import Settings
+from qstore.worker.undone_commits import NOT_RETRIED, refuses_retry
 
 LONGEST_CHAIN = 100
 
@@ -265,6 +267,7 @@ def _run(
     call.replays_in_test = replay
     with (
         _recording_failed_step(call),
+        _noting_undone_commit(savepoints, policy, connection.engine),
         savepoints.in_place_of_commits(),
         in_each_app_context(session),
         in_place_of_zope(session, savepoints) as follow_zope,
@@ -279,6 +282,7 @@ def _run(
         manager = nullcontext() if around is None else around(_as_received(entry.message, payload))
         with entered("around", manager, is_async=is_async) as context:
             follow_zope()
+            savepoints.note_task_start()
             with _watching_locks(call, session):
                 value = _call_task(call, task_session, context, is_async=task_session is not session)
             if call.task.keep_result is not None:
@@ -318,6 +322,17 @@ def _recording_failed_step(call: RunningCall) -> Iterator[None]:
             failure = call.step_log.runner.failure(Outcome("failed", error, describe(error)))
             if failure is not None:
                 Runs(call.stores).save(call.stored, call.attempt.duration, call.stored.run_time, failure)
+        raise
+
+
+@contextmanager
+def _noting_undone_commit(savepoints: Savepoints, policy: RetryPolicy, engine: Engine) -> Iterator[None]:
+    """Add a note to a task's error if a worker would not retry it, because it has undone a commit."""
+    try:
+        yield
+    except Exception as error:
+        if savepoints.has_committed_write and refuses_retry(error, policy, engine):
+            error.add_note(NOT_RETRIED)
         raise
 
 

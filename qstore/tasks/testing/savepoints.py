@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from qstore.backends import commit_writes
 from qstore.backends.backend import backend_of
 from qstore.backends.identity import SET_LOCAL, acting_as, identity_of
+from qstore.backends.writes import WriteMark
 from qstore.backends.zope import current_transaction
 from qstore.compat.flask_sqlalchemy import extension_of
 from qstore.compat.sqlalchemy import listeners_of, outside_of_with_block
@@ -47,6 +48,11 @@ class Savepoints:
         self._atomic = atomic
         self._begin = session.begin
         """The session's real `begin`, which `in_place_of_commits` replaces."""
+        self.has_committed_write = False
+        """Whether an atomic task has committed a write since `note_task_start`."""
+        self._uncommitted_since: WriteMark | None = None
+        self._begun_by_task: list[SessionTransaction] = []
+        """The savepoints that stand for the `session.begin()` of an atomic task."""
         self._call_savepoint = self._begin(nested=True)
         self._transaction_savepoint = self._begin(nested=True)
 
@@ -81,7 +87,22 @@ class Savepoints:
                 del attributes[name]
             attributes.update(earlier)
             commit_writes.write_contexts.pop(self._session, None)
+            if self._begun_by_task:
+                event.remove(self._session, "after_commit", self._after_commit)
             self._end_call(is_kept=is_kept)
+
+    def note_task_start(self) -> None:
+        """Begin to note the commits of an atomic task. Those of `around` and middleware do not count."""
+        if self._atomic:
+            self._uncommitted_since = WriteMark([self._connection])
+
+    def _note_commit(self) -> None:
+        if self._uncommitted_since is not None and self._uncommitted_since.has_later_writes([self._connection]):
+            self.has_committed_write = True
+
+    def _after_commit(self, session: Session) -> None:
+        if session.get_nested_transaction() in self._begun_by_task:
+            self._note_commit()
 
     def _end_call(self, *, is_kept: bool) -> None:
         """Roll back the open savepoints inside that of the call. Then release that one, or roll it back too."""
@@ -96,6 +117,10 @@ class Savepoints:
 
     def commit(self) -> None:
         """End the task's transaction, and keep its changes."""
+        self._keep_changes()
+        self._note_commit()
+
+    def _keep_changes(self) -> None:
         runs_deferred_writes = self._has_watches and not self._atomic
         surrounding = self._with_deferred_writes() if runs_deferred_writes else nullcontext()
         with surrounding:
@@ -149,19 +174,27 @@ class Savepoints:
         """End the task's transaction, and undo its changes."""
         self._transaction_savepoint.rollback()
         self._begin_next()
+        if self._uncommitted_since is not None:
+            self._uncommitted_since = WriteMark([self._connection])
 
     def _close(self) -> None:
         """Replaces `session.close`. As in a worker, an atomic task keeps its changes, and another task loses them."""
         if self._atomic and self._session.is_active:
-            self.commit()
+            self._keep_changes()
         else:
             self.rollback()
 
     def _begin_for_task(self, nested: bool = False) -> Any:
         """Replaces `session.begin`. Without `atomic`, the end of the block acts as the task's commit or rollback."""
-        if nested or self._atomic:
+        if nested:
             return self._begin(nested=True)
-        return _Transaction(self)
+        if not self._atomic:
+            return _Transaction(self)
+        savepoint = self._begin(nested=True)
+        if not self._begun_by_task:
+            event.listen(self._session, "after_commit", self._after_commit)
+        self._begun_by_task.append(savepoint)
+        return savepoint
 
 
 def _log_listener_error(error: Exception | None) -> None:
