@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextvars import ContextVar, copy_context
 from secrets import token_hex
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 from sqlalchemy.exc import DBAPIError
@@ -47,17 +47,54 @@ _polling_turns: WeakValueDictionary[object, Any] = WeakValueDictionary()
 
 log = logging.getLogger("qstore.lock")
 
-LockObserver = Callable[[str], Callable[[], None] | None]
-"""A function that gets the name of a lock that was just taken. It can return a function to call at the lock's end."""
 
-lock_observer: ContextVar[LockObserver | None] = ContextVar("qstore_lock_observer", default=None)
+class LockKeeper(Protocol):
+    """Puts off the release of a lock until the commit of an atomic task. `worker/sessions/kept_locks.py` has it."""
+
+    @property
+    def has_kept_locks(self) -> bool:
+        """Whether the release of any lock was put off."""
+
+    def note_acquire(self, name: str) -> None:
+        """Note that a new wait for a lock can begin."""
+
+    def note_taken(self, hold: Hold) -> None:
+        """Begin to watch for changes under a lock."""
+
+    def take_again(self, owner: bytes) -> Hold | None:
+        """Return the kept lock whose key has this value, if the caller may have it."""
+
+    def note_blocked(self, localkv: Any, name: str, owner: bytes) -> None:
+        """Note that a lock is not free. Raises StoreBusy if the wait can be a deadlock."""
+
+    def keep(self, hold: Hold, end: Callable[[], Any]) -> bool:
+        """At the release of a lock, return whether the keeper will call `end` later."""
+
+    def close_later(self, localkv: Any) -> bool:
+        """Return whether a kept lock still needs a repository, so that the keeper will close it later."""
+
+
+lock_keeper: ContextVar[Callable[[], LockKeeper | None] | None] = ContextVar("qstore_lock_keeper", default=None)
+"""In an atomic task, a function that returns its keeper. Most tasks take no lock, and never create one."""
+
+
+def current_keeper() -> LockKeeper | None:
+    """Return the keeper of the atomic task that is running, if there is one."""
+    get_keeper = lock_keeper.get()
+    return None if get_keeper is None else get_keeper()
+
+
+def is_closed_later(localkv: Any) -> bool:
+    """When a repository is closed: whether it stays open until the end of the task that keeps one of its locks."""
+    keeper = current_keeper()
+    return keeper is not None and keeper.close_later(localkv)
 
 
 class Hold:
     """One ownership of a lock, from the attempt to take it until its release."""
 
     def __init__(self, name: str, ttl: float, localkv: Any) -> None:
-        self._name = name
+        self.name = name
         self._ttl = ttl
         self._valid_until = -math.inf
         self._error: Exception | None = None
@@ -65,7 +102,10 @@ class Hold:
         self.connections = PoolShare(localkv)
         """For renewals and the release, which must not wait for the application's connections."""
         self._context = copy_context()
-        self._tell_observer: Callable[[], None] | None = None
+        self.localkv = localkv
+        self.keeper: LockKeeper | None = None
+        """The keeper of the atomic task that has taken the lock."""
+        self._is_unneeded: Callable[[], bool] = lambda: False
         self.released = threading.Event()
         """Ends the thread that renews a sync lock."""
         self.renewals: asyncio.Task[None] | None = None
@@ -115,23 +155,21 @@ class Hold:
         self.connections.begin()
         self._valid_until = sent_at + self._ttl
         if not self.is_valid:
-            log.warning("taking the lock %r took longer than its ttl of %g s", self._name, self._ttl)
+            log.warning("taking the lock %r took longer than its ttl of %g s", self.name, self._ttl)
 
-    def show_to_observer(self) -> None:
-        """Tell the `lock_observer` of the caller, if there is one, that the caller has the lock."""
-        observer = lock_observer.get()
-        if observer is not None:
-            self._tell_observer = observer(self._name)
+    def show_to(self, keeper: LockKeeper | None) -> None:
+        """Tell the keeper of the owner's atomic task, if there is one, that the task has the lock."""
+        self.keeper = keeper
+        if keeper is not None:
+            keeper.note_taken(self)
 
-    def note_released(self) -> None:
-        """End the renewals of a sync lock, and tell the observer."""
-        self.released.set()
-        if self._tell_observer is not None:
-            self._tell_observer()
+    def expire_when(self, is_unneeded: Callable[[], bool]) -> None:
+        """Let the renewals end as soon as this function returns True."""
+        self._is_unneeded = is_unneeded
 
     def note_renewal(self, sent_at: float, *, has_token: bool) -> None:
         """Extend or end the ownership. A lock that was lost stays lost."""
-        if has_token and self.is_valid:
+        if has_token and self.is_valid and not self._is_unneeded():
             self._valid_until = sent_at + self._ttl
             self._error = None
         else:
@@ -149,12 +187,12 @@ class Hold:
         is_blocked = isinstance(error, StoreBusy) and not has_no_connection
         if is_blocked:  # the error's own advice, to join the transaction, does not hold for a lock
             reason = "an open transaction blocks its key. On SQLite, give locks a file of their own"
-        log.warning(text, self._name, self._ttl, reason)
+        log.warning(text, self.name, self._ttl, reason)
 
     def raise_lost(self) -> None:
         """Tell the owner that the lock has ended early."""
         raise LockLost(
-            f"the lock {self._name!r} was lost before its release, so another owner may have had it meanwhile. Its key"
+            f"the lock {self.name!r} was lost before its release, so another owner may have had it meanwhile. Its key"
             f" was deleted, or was not renewed within the ttl of {self._ttl:g} s"
         ) from self._error
 
@@ -162,7 +200,7 @@ class Hold:
 class BaseLock:
     """The settings of a lock, and its current ownership."""
 
-    _is_observed = True
+    _protects_rows = True
 
     def __init__(self, localkv: Any, name: str, ttl: Seconds, wait: Seconds | None) -> None:
         if joins_transaction(localkv):
@@ -190,6 +228,29 @@ class BaseLock:
 
     def _new_hold(self) -> Hold:
         return Hold(self._name, self._ttl, self._kv)
+
+    def _keeper_for_acquire(self) -> LockKeeper | None:
+        """Return the keeper of the caller's atomic task, if there is one, and tell it that a wait can begin."""
+        keeper = current_keeper() if self._protects_rows else None
+        if keeper is not None:
+            keeper.note_acquire(self._name)
+        return keeper
+
+    def _take_again(self, keeper: LockKeeper, owner: bytes) -> bool:
+        """Take a lock whose key has the value `owner`, if the caller's own task keeps it."""
+        hold = keeper.take_again(owner)
+        if hold is None:
+            keeper.note_blocked(self._kv, self._name, owner)
+            return False
+        self._holds[os.getpid()] = hold
+        return True
+
+    def _leave_to_keeper(self, hold: Hold, end: Callable[[], Any]) -> bool:
+        """At the release, return whether an atomic task keeps the lock until its commit, and then calls `end`."""
+        is_kept = hold.keeper is not None and hold.keeper.keep(hold, end)
+        if is_kept:
+            self._end_reservation(hold)
+        return is_kept
 
     def _read_schema(self) -> Any:
         """Return the schema that has the key, which can be a tenant's. For an async lock, await the result."""

@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from qstore.backends.database.cancellation import finish_if_cancelled
 from qstore.errors import LockLost, QstoreError
-from qstore.localkv.lock_state import BaseLock, Hold, log, polling_pauses, waits_for_turn
+from qstore.localkv.lock_state import BaseLock, Hold, LockKeeper, log, polling_pauses, waits_for_turn
 from qstore.localkv.renewal_threads import renewal_threads
 
 
@@ -25,7 +25,8 @@ class Lock(BaseLock):
     def acquire(self) -> bool:
         """Take the lock, and renew it until `release`. Returns False if it was not free within `wait`."""
         deadline = time.monotonic() + self._wait
-        is_taken = self._take_if_free()
+        keeper = self._keeper_for_acquire()
+        is_taken = self._take_if_free(keeper)
         if is_taken or not self._wait:
             return is_taken
         turn = self._polling_turn(threading.Lock(), self._read_schema())
@@ -33,10 +34,10 @@ class Lock(BaseLock):
             has_turn = turn.acquire(timeout=timeout)
             if has_turn:
                 try:
-                    return self._poll(deadline)
+                    return self._poll(deadline, keeper)
                 finally:
                     turn.release()
-            is_taken = self._take_if_free()
+            is_taken = self._take_if_free(keeper)
             if is_taken:
                 return True
         return False
@@ -44,11 +45,16 @@ class Lock(BaseLock):
     def release(self) -> None:
         """End the lock. If the database cannot be written, this logs a warning, and the lock expires.
 
+        If an atomic task has changed rows under the lock, the lock ends only after the task's commit or rollback.
+
         Raises:
             LockLost: The lock had already ended. The key of a new owner stays.
         """
         hold = self._hold_to_release()
         if hold is None:
+            return
+        is_kept = self._leave_to_keeper(hold, partial(self._end, hold))
+        if is_kept:
             return
         was_held = self._end(hold)
         if not was_held:
@@ -68,16 +74,20 @@ class Lock(BaseLock):
                 raise
             log.warning("%s", lost)
 
-    def _poll(self, deadline: float) -> bool:
+    def _poll(self, deadline: float, keeper: LockKeeper | None) -> bool:
         for pause in polling_pauses(deadline):
             time.sleep(pause)
-            is_taken = self._take_if_free()
+            is_taken = self._take_if_free(keeper)
             if is_taken:
                 return True
         return False
 
-    def _take_if_free(self) -> bool:
-        if self._kv.exists(self._key):
+    def _take_if_free(self, keeper: LockKeeper | None) -> bool:
+        if keeper is not None and keeper.has_kept_locks:
+            owner = self._kv.get(self._key)
+            if owner is not None:
+                return self._take_again(keeper, owner)
+        elif self._kv.exists(self._key):
             return False
         hold = self._new_hold()
         try:
@@ -93,8 +103,7 @@ class Lock(BaseLock):
             if not hold.is_valid:
                 self._end(hold)
                 return False
-            if self._is_observed:
-                hold.show_to_observer()
+            hold.show_to(keeper)
             renewal_threads().start(hold, self._renew)
         except QstoreError:  # nothing was written
             self._end_reservation(hold)
@@ -123,7 +132,7 @@ class Lock(BaseLock):
         """Delete the key if it has the token. Returns whether the lock was held until now."""
         was_valid = hold.is_valid
         renewal_threads().cancel(hold)
-        hold.note_released()
+        hold.released.set()
         self._end_reservation(hold)
         try:
             had_token = hold.connections.run(partial(self._delete_key, hold), is_last=True)
@@ -139,7 +148,8 @@ class AsyncLock(BaseLock):
     async def acquire(self) -> bool:
         """As `Lock.acquire`. A cancelled call leaves no lock that is renewed."""
         deadline = time.monotonic() + self._wait
-        is_taken = await self._take_if_free()
+        keeper = self._keeper_for_acquire()
+        is_taken = await self._take_if_free(keeper)
         if is_taken or not self._wait:
             return is_taken
         turn = self._polling_turn(asyncio.Lock(), await self._read_schema(), asyncio.get_running_loop())
@@ -147,10 +157,10 @@ class AsyncLock(BaseLock):
             has_turn = await _acquire_within(turn, timeout)
             if has_turn:
                 try:
-                    return await self._poll(deadline)
+                    return await self._poll(deadline, keeper)
                 finally:
                     turn.release()
-            is_taken = await self._take_if_free()
+            is_taken = await self._take_if_free(keeper)
             if is_taken:
                 return True
         return False
@@ -159,6 +169,13 @@ class AsyncLock(BaseLock):
         """As `Lock.release`. A cancelled call still ends the lock."""
         hold = self._hold_to_release()
         if hold is None:
+            return
+        try:
+            is_kept = self._leave_to_keeper(hold, partial(self._end, hold))
+        except Exception:  # the keeper has refused this event loop
+            await finish_if_cancelled(self._end(hold))
+            raise
+        if is_kept:
             return
         was_held = await finish_if_cancelled(self._end(hold))
         if not was_held:
@@ -178,16 +195,20 @@ class AsyncLock(BaseLock):
                 raise
             log.warning("%s", lost)
 
-    async def _poll(self, deadline: float) -> bool:
+    async def _poll(self, deadline: float, keeper: LockKeeper | None) -> bool:
         for pause in polling_pauses(deadline):
             await asyncio.sleep(pause)
-            is_taken = await self._take_if_free()
+            is_taken = await self._take_if_free(keeper)
             if is_taken:
                 return True
         return False
 
-    async def _take_if_free(self) -> bool:
-        if await self._kv.exists(self._key):
+    async def _take_if_free(self, keeper: LockKeeper | None) -> bool:
+        if keeper is not None and keeper.has_kept_locks:
+            owner = await self._kv.get(self._key)
+            if owner is not None:
+                return self._take_again(keeper, owner)
+        elif await self._kv.exists(self._key):
             return False
         hold = self._new_hold()
         is_reserved = self._reserve(hold)
@@ -210,8 +231,7 @@ class AsyncLock(BaseLock):
             await finish_if_cancelled(self._end(hold))
             return False
         hold.renewals = asyncio.create_task(self._renew(hold), name="qstore lock")
-        if self._is_observed:
-            hold.show_to_observer()
+        hold.show_to(keeper)
         return True
 
     async def _renew(self, hold: Hold) -> None:
@@ -234,7 +254,7 @@ class AsyncLock(BaseLock):
 
     async def _end(self, hold: Hold) -> bool:
         was_valid = hold.is_valid
-        hold.note_released()
+        hold.released.set()
         self._end_reservation(hold)
         if hold.renewals is not None:
             hold.renewals.cancel()
@@ -248,15 +268,15 @@ class AsyncLock(BaseLock):
 
 
 class ValueLock(Lock):
-    """Protects only a cached value, so the rows that a task changes meanwhile are no reason for a warning."""
+    """Protects only a cached value, so an atomic task does not keep it for the rows that it changes meanwhile."""
 
-    _is_observed = False
+    _protects_rows = False
 
 
 class AsyncValueLock(AsyncLock):
     """The async twin of `ValueLock`."""
 
-    _is_observed = False
+    _protects_rows = False
 
 
 async def _acquire_within(turn: asyncio.Lock, seconds: float) -> bool:

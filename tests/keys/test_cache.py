@@ -25,7 +25,7 @@ from qstore import (
 )
 from qstore.localkv.caches import cache as caching
 from qstore.localkv.caches.layout import digest
-from qstore.localkv.lock_state import lock_observer
+from qstore.localkv.lock_state import lock_keeper
 from tests.support.awaiting import EventLoop
 from tests.support.conditions import PATIENCE, wait_until
 from tests.support.databases import async_url
@@ -78,9 +78,9 @@ def read_only_cache(url, twin):
 @only_sqlite
 def test_none_is_computed_once_and_a_task_is_not_told_of_the_lock(get_or_compute):
     compute, observer = mock.Mock(return_value=None), mock.Mock()
-    token = lock_observer.set(observer)
+    token = lock_keeper.set(observer)
     assert [get_or_compute(compute, wait=PATIENCE) for _ in range(2)] == [None, None]
-    lock_observer.reset(token)
+    lock_keeper.reset(token)
     assert (compute.call_count, observer.call_count) == (1, 0)
 
 

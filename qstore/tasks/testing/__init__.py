@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    ExitStack,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, NamedTuple
 
 from pydantic import TypeAdapter
@@ -27,7 +33,7 @@ from qstore.calls.stored import CallId, StoredCall
 from qstore.calls.stores import CallStores, by_queue
 from qstore.compat.sqlalchemy import await_only
 from qstore.errors import InvalidInput, QstoreError
-from qstore.localkv.lock_state import lock_observer
+from qstore.localkv.lock_state import lock_keeper
 from qstore.localqueue import ReceivedMessage
 from qstore.queues.internals import internals
 from qstore.queues.records import QueuedMessage
@@ -45,7 +51,7 @@ from qstore.worker.message import Received
 from qstore.worker.outcomes import Dropped, describe
 from qstore.worker.policy import RetryPolicy, check_retry_delay
 from qstore.worker.runtime import entered
-from qstore.worker.sessions.lock_advice import watch_lock
+from qstore.worker.sessions.kept_locks import KeptLocks, running_loop
 from qstore.worker.settings import Settings
 from qstore.worker.undone_commits import NOT_RETRIED, refuses_retry
 
@@ -265,7 +271,9 @@ def _run(
     savepoints = Savepoints(session, connection, atomic=atomic, has_watches=tasks.has_watches)
     call.commit_in_test = savepoints.commit_for_worker
     call.replays_in_test = replay
+    locks = KeptLocks(session, lambda: [connection], attempt, running_loop())
     with (
+        ExitStack() as at_end,
         _recording_failed_step(call),
         _noting_undone_commit(savepoints, policy, connection.engine),
         savepoints.in_place_of_commits(),
@@ -275,6 +283,7 @@ def _run(
         call,
         call.middleware(is_async=is_async),
     ):
+        at_end.callback(locks.release)
         free_unique_keys(stores, [stored])
         if atomic:
             queue.delete(stored.id)
@@ -283,8 +292,9 @@ def _run(
         with entered("around", manager, is_async=is_async) as context:
             follow_zope()
             savepoints.note_task_start()
-            with _watching_locks(call, session):
+            with _keeping_locks(locks if atomic else None):
                 value = _call_task(call, task_session, context, is_async=task_session is not session)
+            locks.refuse_lost(None)
             if call.task.keep_result is not None:
                 call.set_result(value)
             savepoints.commit_for_worker()
@@ -337,13 +347,13 @@ def _noting_undone_commit(savepoints: Savepoints, policy: RetryPolicy, engine: E
 
 
 @contextmanager
-def _watching_locks(call: RunningCall, session: Session) -> Iterator[None]:
-    """As a worker does, warn if an atomic task changes rows under a lock."""
-    token = lock_observer.set(partial(watch_lock, call.task.name, lambda: session) if call.is_atomic else None)
+def _keeping_locks(locks: KeptLocks | None) -> Iterator[None]:
+    """During the block, let `locks` keep each lock under which the task changes rows. None unless it is atomic."""
+    token = lock_keeper.set(lambda: locks)
     try:
         yield
     finally:
-        lock_observer.reset(token)
+        lock_keeper.reset(token)
 
 
 def _call_task(call: RunningCall, session: object, context: object, *, is_async: bool) -> Any:
