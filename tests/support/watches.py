@@ -27,5 +27,5 @@ def temporary_watches() -> Iterator[None]:
                 patch.setattr(module, "event", SimpleNamespace(listen=listen))
                 patch.setattr(module, "_listen", cache(module._listen.__wrapped__))
         stack.callback(flushes._watches_of.cache_clear)
-        stack.callback(unseen._missed.cache_clear)
+        stack.callback(unseen._watches_of.cache_clear)
         yield

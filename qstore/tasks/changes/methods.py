@@ -37,8 +37,9 @@ class ModelChanges(Catalog):
     ) -> Callable[[T], T]:
         """Send a task with each commit that creates, changes or deletes an object of a model. Put it above `task`.
 
-        The parameters of the task name columns of the row, such as `state` or `order_id`. Bulk statements and ON DELETE
-        send nothing, and log a warning.
+        The parameters of the task name columns of the row, such as `state` or `order_id`. A session's `insert()`,
+        `update()`, `delete()` or `bulk_` method that would miss a call raises `InvalidInput`, except inside `muted`.
+        Text SQL, ON DELETE and statements outside a session send nothing, and are not refused.
 
         Args:
             model: A mapped class. Its subclasses count too.
@@ -78,7 +79,9 @@ class ModelChanges(Catalog):
     @overload
     def muted(self, session: AsyncSession | async_scoped_session[Any]) -> AbstractAsyncContextManager[None]: ...
     def muted(self, session: Any) -> Any:
-        """Return a context manager in which no `on` sends calls or warns for a session. It flushes at both ends.
+        """Return a context manager in which `on` sends no calls for a session, and refuses none of its statements.
+
+        It flushes at both ends. In a listener of a flush, it cannot do so, and only covers statements.
 
         Args:
             session: A session. With an async one, use `async with`.

@@ -40,6 +40,12 @@ class Gift(Order):
     __mapper_args__ = {"polymorphic_identity": "gift"}  # noqa: RUF012  for SQLAlchemy
 
 
+class Sample(Order):
+    """It has no table of its own."""
+
+    __mapper_args__ = {"polymorphic_identity": "sample"}  # noqa: RUF012  for SQLAlchemy
+
+
 class OrderLine(Base):
     __tablename__ = "watched_lines"
 

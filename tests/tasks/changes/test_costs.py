@@ -1,17 +1,13 @@
-"""What `tasks.on` costs, counted in statements, characters and executed lines."""
+"""What `tasks.on` costs, counted in statements and executed lines."""
 
 import subprocess
 import sys
-from unittest.mock import Mock
 
 import pytest
-from sqlalchemy import text
 
 from qstore.backends import commit_writes
-from qstore.tasks.changes import unseen
 from tests.support.application import Note
 from tests.tasks.changes.shop import Order, OrderLine, in_shop, line, order
-from tests.tasks.kinds import mysql_in_ci
 
 pytestmark = pytest.mark.slow
 
@@ -48,21 +44,6 @@ def test_one_select_reads_500_rows_and_locks_none(shop):
     assert reads() == 3
     shop.session.delete(row)
     assert reads() == 1
-
-
-@mysql_in_ci("each_app")
-@in_shop
-def test_only_the_ends_of_a_long_statement_are_matched(shop, monkeypatch):
-    shop.on(changed="state")
-    missed, gap = Mock(wraps=unseen._missed), " " * 100_000
-    with monkeypatch.context() as patch:
-        patch.setattr(unseen, "_missed", missed)
-        shop.session.execute(text(f"UPDATE watched_orders SET total = 1, {gap} state = 'a' {gap}"))
-        start = "INSERT INTO watched_orders (id, kind, total, tags, edited) VALUES (1, 'order', 0, '[]', false)"
-        upsert = "ON DUPLICATE KEY UPDATE" if shop.app.engine.name == "mysql" else "ON CONFLICT (id) DO UPDATE SET"
-        shop.session.execute(text(f"{start} {gap} {upsert} state = 'a'"))
-    assert max(len(call.args[0]) for call in missed.call_args_list) < 10_000
-    assert len(shop.warnings()) == 2
 
 
 def executed_lines(work):

@@ -1,78 +1,19 @@
-"""Writes that send no calls, and `tasks.muted`."""
+"""Changes that send no calls: `tasks.muted`, and rows that are gone at the commit."""
 
 import asyncio
 from contextlib import suppress
 from typing import Any
 
 import pytest
-from sqlalchemy import delete, insert, select, text, update
-from sqlalchemy.dialects import mysql, postgresql, sqlite
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy import delete, insert, select
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session
 
 import qstore
-from qstore.tasks.changes import unseen
 from tests.support.application import Note, new_base
-from tests.tasks.changes.shop import Base, Order, OrderLine, in_shop, line, order
+from tests.tasks.changes.shop import Base, Order, in_shop, order
 
 pytestmark = pytest.mark.slow
-
-
-def upsert(session, _key):
-    if session.get_bind().name == "mysql":
-        session.execute(mysql.insert(Order).values(id=1, kind="order").on_duplicate_key_update(state="paid"))
-        return
-    dialect = sqlite if session.get_bind().name == "sqlite" else postgresql
-    statement = dialect.insert(Order).values(id=1, kind="order")
-    session.execute(statement.on_conflict_do_update(index_elements=["id"], set_={"state": "paid"}))
-
-
-def post_update(session, key):
-    row = session.get(Order, 1)
-    row.next = row if key == 2 else None
-
-
-def update_as_text(session, _key):
-    table = session.get_bind().dialect.identifier_preparer.quote_identifier("watched_orders")
-    session.execute(text(f"update {table}\nset state = 'a'"))
-
-
-def empty(session, _key):
-    session.execute(
-        text("DELETE FROM watched_lines" if session.get_bind().name == "sqlite" else "TRUNCATE watched_lines")
-    )
-
-
-WRITES = {
-    "insert": (lambda session, key: session.execute(insert(Order), [{"id": key}]), ["created"]),
-    "update": (lambda session, _: session.execute(update(Order).values(state="paid")), ["changed"]),
-    "other column": (lambda session, _: session.execute(update(Order).where(Order.state == "new").values(total=1)), []),
-    "other table": (lambda session, _: session.execute(delete(Note)), []),
-    "delete": (lambda session, _: session.execute(delete(Order)), ["deleted", "line"]),
-    "truncate": (empty, ["line"]),
-    "upsert": (upsert, ["created", "changed"]),
-    "many": (lambda session, key: session.execute(insert(Order), [{"id": key}, {"id": -key}]), ["created"]),
-    "bulk_save": (lambda session, key: session.bulk_save_objects([Order(id=key)]), ["created"]),
-    "bulk_update": (lambda session, _: session.bulk_update_mappings(Order, [{"id": 1, "state": "a"}]), ["changed"]),
-    "text": (update_as_text, ["changed"]),
-    "post_update": (post_update, ["changed"]),
-}
-
-
-@pytest.mark.exhaustive_if(each_app="async postgresql")
-@pytest.mark.parametrize("kind", WRITES)
-@in_shop
-def test_other_writes_warn_once_for_each_watch_that_they_concern(shop, kind):
-    write, concerned = WRITES[kind]
-    shop.commit(Order(id=1))
-    for name, value in {"created": True, "changed": ["state", "next_id"], "deleted": True}.items():
-        shop.on(name=name, **{name: value})
-    shop.on(line, OrderLine, deleted=True)
-    for key in (2, 3):
-        write(shop.session, key)
-        assert shop.commit() == []
-    assert [each.partition("call of ")[2].split()[0] for each in shop.warnings()] == concerned
 
 
 @in_shop
@@ -83,25 +24,6 @@ def test_a_row_that_the_commit_cannot_read_warns(shop):
     assert shop.commit() == [("order", 2)]
     [warning] = shop.warnings()
     assert "cannot read" in warning
-
-
-@in_shop
-def test_a_failed_flush_hides_no_later_statement(shop):
-    shop.on(changed="state")
-    shop.session.execute(insert(Order), [{"id": 1}])
-    with pytest.raises(IntegrityError), shop.session.begin_nested():
-        shop.session.add(Order(id=1))
-    shop.session.execute(update(Order).values(state="paid"))
-    assert len(shop.warnings()) == 1
-
-
-@in_shop
-def test_an_error_of_the_check_fails_no_statement(shop, monkeypatch):
-    shop.on(created=True)
-    monkeypatch.setattr(unseen, "_tables", lambda _: 1 / 0)
-    shop.session.execute(insert(Order), [{"id": 1}])
-    shop.commit()
-    assert shop.stored() == [1]
 
 
 @in_shop
