@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -26,6 +27,8 @@ NICKNAMES = {
     "@monthly": "0 0 1 * *",
     "@yearly": "0 0 1 1 *",
 }
+
+_FIELD_SIZES = {"minute": 60, "hour": 24, "day of the month": 31, "month": 12, "day of the week": 7}
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,8 +78,17 @@ class Interval:
         return latest, latest + self.every
 
 
+def new_timetable(cron: str | None, every: Seconds | None, timezone: str | tzinfo | None) -> Cron | Interval:
+    """As `timetable`, but also refuse the expressions that tick at other times than their authors expect."""
+    ticks = timetable(cron, every, timezone)
+    if isinstance(ticks, Cron):
+        _check_days(ticks.expression)
+        _check_steps(ticks.expression)
+    return ticks
+
+
 def timetable(cron: str | None, every: Seconds | None, timezone: str | tzinfo | None) -> Cron | Interval:
-    """Check the definition of a schedule, and return its `Cron` or `Interval`."""
+    """Check the definition of a schedule, and return its `Cron` or `Interval`. It takes what any release has stored."""
     if cron is not None:
         if every is not None:
             raise InvalidInput(
@@ -107,11 +119,11 @@ def _cron(expression: str, zone: tzinfo) -> Cron:
     """Check a cron expression or a nickname such as `@daily`, and return it with its five fields normalized."""
     nickname = check_text("cron", expression).strip().lower()
     fields = NICKNAMES.get(nickname, expression).upper().split()
-    expected = "expected five fields (minute, hour, day of month, month, day of week), such as '0 4 * * *'"
     if len(fields) != 5:
-        if expression.startswith("@"):
-            expected += f", or one of {', '.join(NICKNAMES)}"
-        problem = f"{expected}, found {short_repr(expression)}"
+        expected = "five fields (minute, hour, day of month, month, day of week), such as '0 4 * * *'"
+        if nickname.startswith("@"):
+            expected = f"one of the nicknames {', '.join(NICKNAMES)}"
+        problem = f"expected {expected}, found {short_repr(expression)}"
         if len(fields) == 6:
             problem += ". For seconds, use every"
         raise InvalidInput("cron", problem)
@@ -119,10 +131,54 @@ def _cron(expression: str, zone: tzinfo) -> Cron:
     try:
         cron.around(datetime.now(UTC))
     except (CronSimError, AssertionError) as error:  # cronsim asserts that a step does not follow `L` or `#`
-        raise InvalidInput("cron", f"{expected}, found {short_repr(expression)}: {str(error) or 'Bad step'}") from error
+        cause = _backward_range(fields) or str(error) or "Bad step"
+        raise InvalidInput("cron", f"expected a valid expression, found {short_repr(expression)}: {cause}") from error
     except StopIteration:
         raise InvalidInput("cron", f"expected a day that exists, found {short_repr(expression)}") from None
     return cron
+
+
+def _backward_range(fields: list[str]) -> str | None:
+    """Describe the first range that is only valid with its ends swapped, if there is one."""
+    for index, field in enumerate(fields):
+        for start, end in re.findall(r"(\w+)-(\w+)", field):
+            if not _is_valid_field(index, f"{start}-{end}") and _is_valid_field(index, f"{end}-{start}"):
+                advice = "Write a list, such as SAT,SUN or 22-23,0-2"
+                return f"the range {start}-{end} ends before it begins, and ranges do not wrap around. {advice}"
+    return None
+
+
+def _is_valid_field(index: int, field: str) -> bool:
+    fields = ["*"] * len(_FIELD_SIZES)
+    fields[index] = field
+    try:
+        CronSim(" ".join(fields), EPOCH)
+    except CronSimError:
+        return False
+    return True
+
+
+def _check_days(expression: str) -> None:
+    """Refuse two restricted day fields. If one begins with `*`, crontab requires both to match, as Celery does."""
+    _, _, day_of_month, _, day_of_week = expression.split()
+    if not day_of_month.startswith("*") and not day_of_week.startswith("*"):
+        raise InvalidInput(
+            "cron",
+            f"expected * as the day of the month or as the day of the week, found {short_repr(expression)}. Celery"
+            " ticks if both days match, and crontab if either does. For the first Monday of each month, write"
+            " '0 9 * * MON#1'. To tick on either day, use two schedules",
+        )
+
+
+def _check_steps(expression: str) -> None:
+    """Refuse a step that is larger than its field: `*/90` as the minute would tick each hour."""
+    for (name, size), field in zip(_FIELD_SIZES.items(), expression.split(), strict=True):
+        if any(int(step) > size for step in re.findall(r"/(\d+)", field)):
+            raise InvalidInput(
+                "cron",
+                f"expected a step of at most {size} for the {name}, found {short_repr(expression)}. A step only counts"
+                " within its field. For a longer interval, use every=, such as every=timedelta(minutes=90)",
+            )
 
 
 def _zone(timezone: str | tzinfo | None) -> tzinfo:

@@ -17,7 +17,7 @@ from qstore.backends.binds import Bind, CallerTransaction
 from qstore.calls.schedules.keys import LONGEST_KEY, ScheduleId
 from qstore.calls.schedules.stored import Record, ScheduleStatus, StoredSchedules
 from qstore.calls.schedules.ticks import TickMessage
-from qstore.calls.schedules.timetable import LONGEST_CRON, Interval, timetable
+from qstore.calls.schedules.timetable import LONGEST_CRON, Interval, new_timetable
 from qstore.calls.stored import Fields
 from qstore.calls.stores import CallStores
 from qstore.common.validation import Seconds, check_text
@@ -132,7 +132,7 @@ class Scheduler(DefaultSender[P]):
             raise InvalidInput("key", f"the key and the name of the task are {excess} bytes too long. Shorten one")
         if cron is not None:
             check_text("cron", cron, at_most=LONGEST_CRON)
-        ticks = timetable(cron, every, timezone)
+        ticks = new_timetable(cron, every, timezone)
         outgoing = self.message(check_arguments(arguments))
         [(group, fields)] = outgoing.calls
 
