@@ -206,11 +206,12 @@ def test_later_sends_remove_expired_keys(each_database: Application) -> None:
     app = each_database
     record = app.recorder()
     record.options(unique="first", unique_for=60).send(app.engine)
-    (expired,) = app.stored_keys()
+    expired = set(app.stored_keys())
+    assert expired
     app.clock.advance(61)
     for number in range(3000):  # about one write in 64 deletes expired keys
         record.options(unique=f"receipt:{number}", unique_for=60).send(app.engine)
-        if expired not in app.stored_keys():
+        if expired.isdisjoint(app.stored_keys()):
             return
     pytest.fail("the expired key is still stored")
 

@@ -5,6 +5,9 @@ The key stays locked until the commit. The worker must delete it before the task
 The key's value is the id of its *holder*: the call that was sent with it. With `replace`, a send overwrites a holder
 that still waits, and *supersedes* the older calls that workers have claimed (see `calls/superseding.py`). With
 `max_delay`, it also *debounces*: it moves the holder to a later time.
+
+A key contains a *scope*: the first queue of its `Tasks` at the time of the send. A deployment can put another queue
+first, so a sender that does not find its key also looks for it with each other queue as the scope.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from qstore.calls.parking import Parked
 from qstore.calls.readiness import is_alive
 from qstore.calls.stored import CallId, CallPayload, StoredCall
 from qstore.calls.stores import CallStores
-from qstore.calls.superseding import note_latest
+from qstore.calls.superseding import latest_key, note_latest
 from qstore.localkv.arguments import LONGEST_KEY
 from qstore.localqueue import LocalQueueRepository
 from qstore.queues.internals import internals
@@ -48,6 +51,8 @@ def take_key(stores: CallStores, message: OutgoingMessage) -> Sent | None:
         return _take_key_for_period(stores, message)
     localkv = stores.localkv
     id = localkv.increment(message.key, 0)  # locks and reads the key, also a missing key
+    if not id and _adopt_earlier_key(stores, message):
+        id = localkv.increment(message.key, 0)
     for key in _former_keys(message):  # old code must not give newer arguments to a call that this send supersedes
         former_id = localkv.increment(key, 0)
         if former_id:
@@ -66,16 +71,51 @@ def take_key(stores: CallStores, message: OutgoingMessage) -> Sent | None:
     return Sent(holder.queue, holder.id, is_new=False)
 
 
+def _adopt_earlier_key(stores: CallStores, message: OutgoingMessage) -> bool:
+    """If a message's key is in use in another scope, give the message that key instead. Returns whether it has."""
+    keys = _keys_in_other_scopes(message)
+    if not keys:
+        return False
+    # A call that has started has no key any more, but only a note in its own scope can supersede its retries.
+    notes = {latest_key(key): key for key in keys if message.options.replace}
+    found = stores.localkv.get_many([*keys, *notes])
+    in_use = [key for key in keys if key in found] + [key for note, key in notes.items() if note in found]
+    if not in_use:
+        return False
+    stores.localkv.delete(message.key)
+    message.key = in_use[0]
+    message.fields["unique"] = message.key
+    return True
+
+
+def _keys_in_other_scopes(message: OutgoingMessage) -> list[str]:
+    """Return the keys that a message would have if another queue were the first, in the order of the queues."""
+    unique = message.options.unique or ""
+    has_period = message.options.unique_for is not None
+    keys = (key_of(queue, message.fields["kind"], unique, has_period=has_period) for queue in message.tasks.all_queues)
+    return [key for key in keys if key != message.key]
+
+
 def _take_key_for_period(stores: CallStores, message: OutgoingMessage) -> Sent | None:
     """Take the key of a message with `unique_for`, and return None. If it is taken, return the call that has it."""
     while True:
         is_taken = stores.localkv.put(message.key, b"", ttl=message.options.unique_for, if_not_exists=True)
         if is_taken:
-            return None
+            break
         earlier = stores.localkv.get(message.key)
         if earlier is not None:  # otherwise, it has just expired
-            queue, _, number = earlier.decode().rpartition(":")
-            return Sent(queue, int(number or 0), is_new=False)
+            return _skipped_for(earlier)
+    other_keys = _keys_in_other_scopes(message)
+    found = stores.localkv.get_many(other_keys) if other_keys else {}
+    if not found:
+        return None
+    stores.localkv.delete(message.key)
+    return _skipped_for(next(iter(found.values())))
+
+
+def _skipped_for(ref: bytes) -> Sent:
+    queue, _, number = ref.decode().rpartition(":")
+    return Sent(queue, int(number or 0), is_new=False)
 
 
 def save_key(stores: CallStores, message: OutgoingMessage, sent: Sent, delay: float) -> None:
@@ -87,7 +127,9 @@ def save_key(stores: CallStores, message: OutgoingMessage, sent: Sent, delay: fl
     if period is None:
         stores.localkv.put(message.key, b"%d" % sent.id, ttl=delay + KEY_LIFETIME)
     else:
-        stores.localkv.put(message.key, sent.ref.encode(), ttl=period)
+        # While a deployment adds a first queue, the old senders only look in the scope of what is now the second.
+        keys = [message.key, *_keys_in_other_scopes(message)[:1]]
+        stores.localkv.put_many(dict.fromkeys(keys, sent.ref.encode()), ttl=period)
 
 
 def _supersede(stores: CallStores, message: OutgoingMessage, call: CallId, delay: float) -> None:
