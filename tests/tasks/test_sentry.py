@@ -162,7 +162,9 @@ def test_a_timeout_and_a_crash_have_the_task_in_their_fingerprint(each_app, sent
     with app.running(concurrency=2):
         wait_until(lambda: len([each for each in sentry.events() if "fingerprint" in each]) == 2)
         ended.set()
+        wait_until(lambda: sentry.spans("hang"))
 
+    assert [has_failed for _, has_failed in sentry.spans("hang")] == [True]
     found = [(each["fingerprint"][1], each["tags"]["qstore.dead"]) for each in sentry.events() if "fingerprint" in each]
     assert sorted(found) == [("hang", "true"), ("record", "true")]
     [timeout] = [each["exception"]["values"][-1] for each in sentry.events() if "hang" in each.get("fingerprint", ())]

@@ -1,6 +1,7 @@
 """Spans for OpenTelemetry."""
 
 import asyncio
+import threading
 from datetime import UTC, datetime
 from typing import Any
 
@@ -19,6 +20,7 @@ from sqlalchemy.orm import Session
 import qstore
 from qstore.tracing import instrument
 from tests.support.application import BOTH_KINDS, Application, Note
+from tests.support.conditions import wait_until
 from tests.support.workflows import pass_sleeps, step_with, workflow
 from tests.tasks.scheduling import send_ticks, set_clock
 
@@ -161,3 +163,45 @@ def test_the_tick_of_a_stored_schedule_has_its_own_trace(app: Application) -> No
     app.drain()
     (send,), (tick,) = spans.named("send default"), spans.named("process default")
     assert (tick.parent, [link.context.span_id for link in tick.links]) == (None, [send.context.span_id])
+
+
+def test_a_run_after_a_sleep_or_a_dependency_begins_a_trace_of_its_own(app):
+    spans = Spans(app)
+
+    @workflow(app)
+    async def pause(flow):
+        await flow.sleep("pause", 60)
+
+    app.recorder().options(after=pause.send(app.engine)).send(app.engine)
+    pass_sleeps(app)
+
+    runs = spans.named("process default")
+    assert [run.parent is None for run in runs] == [False, True, True]
+    assert [len(run.links) for run in runs] == [1, 1, 1]
+
+
+def test_a_failed_send_has_the_type_of_its_error(app):
+    spans = Spans(app)
+    with pytest.raises(qstore.PayloadTooLarge):
+        app.recorder().send(app.engine, "x" * 100_000)
+    [send] = spans.named("send default")
+    assert send.status.status_code == StatusCode.ERROR
+    assert send.attributes["error.type"] == "PayloadTooLarge"
+
+
+@pytest.mark.timing
+def test_a_sync_task_that_returns_after_its_timeout_has_failed(app):
+    spans, ended = Spans(app), threading.Event()
+
+    @app.task(timeout=0.2, max_attempts=1)
+    def hang() -> None:
+        ended.wait(60)
+
+    hang.send(app.engine)
+    with app.running(concurrency=2):
+        wait_until(lambda: app.tasks.find(app.engine, state="dead"))
+        ended.set()
+        wait_until(lambda: spans.named("process default"))
+
+    [run] = spans.named("process default")
+    assert run.attributes["error.type"] == "TimeoutError"
