@@ -27,6 +27,7 @@ from qstore.backends.session_writes import (
 )
 from qstore.backends.writes import needs_commit
 from qstore.backends.zope import current_transaction, transaction_manager
+from qstore.common.callers import calling_line
 from qstore.common.loggers import keep_enabled
 from qstore.compat.sqlalchemy import before_async_close
 from qstore.formats.naming import Naming
@@ -37,8 +38,8 @@ NOT_SENT = (
 )
 
 SEND_LOST = (
-    "a session was closed without a commit, so the call of %s that was sent in it is lost. Commit after send, or call"
-    " rollback() to drop the call without this warning. It is logged once for each task"
+    "a session was closed without a commit, so the call of %s that was sent in it at %s is lost. Commit after send, or"
+    " call rollback() to drop the call without this warning. It is logged once for each task"
 )
 
 _warned_tasks: set[str] = set()
@@ -58,6 +59,7 @@ def expect_commit(session: Session, naming: Naming, task: str) -> None:
         return
     if not writes.unexplained:
         watch_closing(session)
+    send.line = calling_line()
     writes.unexplained.append(send)
 
 
@@ -116,9 +118,10 @@ def warn_of_dropped(writes: SessionWrites) -> None:
     for warning in dict.fromkeys(write.warning for write in deferred):
         names = dict.fromkeys(str(write.value) for write in deferred if write.warning == warning)
         keep_enabled(_log)
-        _log.warning(warning, ", ".join(names))
+        line = next((write.line for write in deferred if write.warning == warning), None)
+        _log.warning(warning, ", ".join(names) + (f". The first was sent at {line}" if line else ""))
     for send in writes.unexplained:
         if isinstance(send, Send) and send.task not in _warned_tasks:
             _warned_tasks.add(send.task)
             keep_enabled(_log)
-            _log.warning(SEND_LOST, send.task)
+            _log.warning(SEND_LOST, send.task, send.line)

@@ -31,6 +31,8 @@ class Write:
     prepare: Prepare | None = None
     warning: str | None = None
     has_failed: bool = False
+    line: str | None = None
+    """Where the application has called `send_on_commit`. Only the first write of a transaction has it."""
 
 
 @dataclass(slots=True)
@@ -40,6 +42,8 @@ class Send:
     task: str
     added_in: SessionTransaction | None
     handled: BaseException | None
+    line: str = field(default="", compare=False)
+    """Where the application has called `send`."""
 
 
 @dataclass(slots=True)

@@ -198,3 +198,25 @@ def test_a_logger_that_a_migration_has_disabled_still_warns(app, caplog, monkeyp
     with app.sessions() as session:
         getattr(app.recorder(), method)(session)
     assert [record.msg for record in caplog.records] == [SEND_LOST if method == "send" else NOT_SENT]
+
+
+@pytest.mark.usefixtures("lost")
+@pytest.mark.parametrize("method", ["send", "send_on_commit"])
+def test_the_warning_names_the_line_of_the_send(each_app, caplog, method):
+    send = getattr(each_app.recorder(), method)
+
+    def work(session):
+        send(session)
+
+    in_session(each_app, work)
+    assert f"at {__file__}:{work.__code__.co_firstlineno + 1}" in caplog.text
+
+
+@pytest.mark.usefixtures("lost")
+def test_the_warning_names_the_line_of_an_awaited_send(app, caplog):
+    async def request():
+        async with app.async_engine() as engine, async_sessionmaker(engine)() as session:
+            await app.recorder().send(session)
+
+    asyncio.run(request())
+    assert f"at {__file__}:{request.__code__.co_firstlineno + 2}" in caplog.text
