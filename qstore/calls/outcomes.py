@@ -1,6 +1,6 @@
 """Tells which of the calls that have left their queues did not succeed, however long ago they ended.
 
-Such a call has a *record*, a row in `calls`, for about a day. When `pruning.py` deletes the record, it sets the call's
+Such a call has a *record*, a row in `calls`, for 14 days. When `pruning.py` deletes the record, it sets the call's
 bit in a key of the localkv. Each key has the bits of one *block* of consecutive ids, and never expires.
 
 A call that `replace=True` has superseded has the outcome of its *successor*, the newer call. It keeps its record, and

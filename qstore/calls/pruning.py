@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import cache
 from typing import Literal
 
@@ -14,6 +15,7 @@ from qstore.calls.ending import STORED_FOR
 from qstore.calls.outcomes import Outcomes
 from qstore.calls.stored import CallId
 from qstore.calls.stores import Table, by_queue, of_calls
+from qstore.localkv.keys import delete_keys
 
 CAUSE_OUTLASTS_RECORD = 3600
 """Seconds. A worker that has just read the record of a superseded call must still find its successor."""
@@ -42,8 +44,22 @@ class Records(Table):
         """Delete a batch of the records whose time is over, of all queues. Returns their number."""
         sql = self._sql
         rows = self._database.read(lambda tx: tx.rows(with_schema(tx, _oldest_sql(sql)), ago=sql.ago_value(tx, 0)))
-        old = {CallId(queue, id) for queue, id, _ in rows}
-        unsuccessful = {CallId(queue, id) for queue, id, state in rows if state != "succeeded"}
+        return self._delete({CallId(queue, id): state for queue, id, state in rows})
+
+    def delete_early(self, states: Mapping[CallId, str]) -> int:
+        """Delete the records of calls with these states before their time, and their causes. Returns their number."""
+        cancelled = {call for call, state in states.items() if state == "cancelled"}
+        if cancelled:
+            superseded = Outcomes(self._stores).successors(cancelled)
+            localkv = self._stores.localkv
+            causes = localkv.get_many(cause_key(call.ref) for call in cancelled - superseded.keys())
+            delete_keys(localkv, list(causes.items()), skip_locked=True)
+        return self._delete(states)
+
+    def _delete(self, states: Mapping[CallId, str]) -> int:
+        """Replace records with bits. A superseded call keeps its record while its outcome is unknown."""
+        sql = self._sql
+        unsuccessful = {call for call, state in states.items() if state != "succeeded"}
         outcomes = Outcomes(self._stores)
         superseded = self._outcomes_of_superseded(outcomes.successors(unsuccessful))
         kept = {call for call, outcome in superseded.items() if outcome == "pending"}
@@ -56,7 +72,7 @@ class Records(Table):
             later = self._database.read(lambda tx: sql.ago_value(tx, -STORED_FOR))
             self._apply(_keeping(sql), queue=queue, ids=ids, later=later)
         deleted = 0
-        for queue, ids in by_queue(old - kept).items():
+        for queue, ids in by_queue(states.keys() - kept).items():
             deleted += self._delete_where(of_calls(sql), queue=queue, ids=ids)
         return deleted
 

@@ -18,7 +18,8 @@ from qstore.calls.outcomes import Outcomes
 from qstore.calls.stored import CallId
 from tests.support.application import BOTH_KINDS, Application
 
-DAY = 86400
+PERIOD = 14 * 86400
+"""Seconds for which a call that has ended keeps its record."""
 
 
 def state_of(app, call):
@@ -26,9 +27,9 @@ def state_of(app, call):
     return status and status.state
 
 
-def let_days_pass(app, days):
+def let_periods_pass(app, periods):
     """Advance the clock, and let a worker run and prune."""
-    app.clock.advance(days * DAY + 1)
+    app.clock.advance(periods * PERIOD + 1)
     app.drain()
 
 
@@ -54,8 +55,8 @@ def test_a_call_is_cancelled_if_its_dependency_has_failed_long_before_the_send(e
     unpaid = record.options(delay=60, expires=1).send(app.engine, "unpaid")
     if ending == "cancelled":
         app.tasks.cancel(app.engine, unpaid)
-    let_days_pass(app, 1)
-    let_days_pass(app, 400)
+    let_periods_pass(app, 1)
+    let_periods_pass(app, 30)
     assert state_of(app, unpaid) is None
 
     record.options(after=paid).send(app.engine, "ship the paid order")
@@ -94,7 +95,7 @@ def test_of_cancelled_calls_only_their_bits_are_left(each_database):
     app = each_database
     calls = app.recorder().options(delay=60).send_many(app.engine, [{}] * 1200)
     app.tasks.cancel_all(app.engine, queue="default")
-    let_days_pass(app, 2)
+    let_periods_pass(app, 2)
 
     assert app.tasks.find(app.engine) == []
     assert app.stored_keys() == ["qstore:cancelled-ids:default:0"]
@@ -164,7 +165,7 @@ def test_a_deletion_that_is_rolled_back_leaves_no_record(each_database):
 
 
 class Reports:
-    """A report whose first version has failed once, and has then been superseded by a version that waits for 5 days."""
+    """A report whose first version has failed once, and has then been superseded by a version that waits 5 periods."""
 
     def __init__(self, app):
         @app.task()
@@ -180,7 +181,7 @@ class Reports:
     def supersede(self):
         app = self._app
         app.drain()
-        new = self._rebuild.options(unique="report", replace=True, delay=5 * DAY).send(app.engine, 2)
+        new = self._rebuild.options(unique="report", replace=True, delay=5 * PERIOD).send(app.engine, 2)
         app.clock.advance(61)
         app.drain()
         assert app.why_cancelled(self.old) == Cause("newer call", new.ref)
@@ -192,10 +193,10 @@ def test_a_waiter_waits_for_the_successor_of_a_superseded_call(each_database, de
     app, reports = each_database, Reports(each_database)
     app.recorder().options(after=reports.old, despite_dead=despite_dead).send(app.engine, "mail")
     reports.supersede()
-    let_days_pass(app, 2)
+    let_periods_pass(app, 2)
     assert app.calls == []
 
-    let_days_pass(app, 3)
+    let_periods_pass(app, 3)
     assert app.calls == ["report", "mail"]
 
 
@@ -204,18 +205,18 @@ def test_a_waiter_gets_the_outcome_of_the_successor_however_long_its_other_depen
     each_database, is_cancelled
 ):
     app, record, reports = each_database, each_database.recorder(), Reports(each_database)
-    slow = record.options(delay=20 * DAY).send(app.engine, "slow")
+    slow = record.options(delay=20 * PERIOD).send(app.engine, "slow")
     mail = record.options(after=[reports.old, slow]).send(app.engine, "mail")
     new = reports.supersede()
-    let_days_pass(app, 3)
+    let_periods_pass(app, 3)
     if is_cancelled:
         app.tasks.cancel(app.engine, new)
     for _ in range(5):
-        let_days_pass(app, 3)
+        let_periods_pass(app, 3)
     assert state_of(app, reports.old) is None
     assert app.tasks.localkv(app.engine).get(cause_key(reports.old.ref)) is None
 
-    let_days_pass(app, 3)
+    let_periods_pass(app, 3)
     assert state_of(app, mail) == ("cancelled" if is_cancelled else "succeeded")
 
 
@@ -224,28 +225,28 @@ def test_a_workflow_that_waits_later_follows_the_successor(each_database):
 
     @app.task(atomic=False)
     def publish(session: Session, report: str) -> None:
-        steps.sleep("pause", 3 * DAY)
+        steps.sleep("pause", 3 * PERIOD)
         steps.wait_for("report", report)
         app.calls.append("published")
 
     publish.send(app.engine, reports.old.ref)
     reports.supersede()
-    let_days_pass(app, 2)
-    let_days_pass(app, 2)
+    let_periods_pass(app, 2)
+    let_periods_pass(app, 2)
     assert app.calls == []
 
-    let_days_pass(app, 2)
+    let_periods_pass(app, 2)
     assert app.calls == ["report", "published"]
 
 
-@pytest.mark.parametrize("days", [0, 3])
-def test_explain_says_that_a_call_will_never_start(each_database, days):
+@pytest.mark.parametrize("periods", [0, 3])
+def test_explain_says_that_a_call_will_never_start(each_database, periods):
     app, record = each_database, each_database.recorder()
-    payment, label = record.options(delay=4000 * DAY).send_many(app.engine, [{}, {}])
+    payment, label = record.options(delay=400 * PERIOD).send_many(app.engine, [{}, {}])
     shipment = record.options(after=[payment, label]).send(app.engine)
     cleanup = record.options(after=[payment, label], despite_dead=True).send(app.engine)
     app.tasks.cancel(app.engine, payment)
-    let_days_pass(app, days)
+    let_periods_pass(app, periods)
 
     with qstore.open_view(app.engine) as view:
         doomed = view.explain(ref=shipment.ref)
@@ -258,7 +259,7 @@ def test_explain_says_that_a_call_will_never_start(each_database, days):
 def test_the_check_finds_a_call_that_waits_for_a_queue_that_is_no_longer_declared(each_database):
     app, record = each_database, each_database.recorder()
     export = record.options(queue="reports").send(app.engine)
-    notice = record.options(delay=DAY).send(app.engine)
+    notice = record.options(delay=PERIOD).send(app.engine)
     deletion = record.options(after=[export, notice]).send(app.engine)
     app.drain()
     assert app.tasks.unreadable(app.engine) == []
@@ -296,7 +297,7 @@ def test_a_transfer_keeps_which_calls_were_cancelled(each_database, way, tmp_pat
     app, record = each_database, each_database.recorder()
     succeeded, cancelled = record.send_many(app.engine, [{}, {}])
     app.tasks.cancel(app.engine, cancelled)
-    let_days_pass(app, 2)
+    let_periods_pass(app, 2)
     target = Application(create_engine(f"sqlite:///{tmp_path}/target.sqlite"), app.clock)
     target.base.metadata.create_all(target.engine)
     if way != "copy":

@@ -78,7 +78,7 @@ def test_a_call_with_several_rows_is_shown_once(sync_scene):
     assert scene.ask("status", ref).attempts == 2
 
 
-def test_a_cancelled_call_is_known_for_a_day_also_behind_its_placeholder(sync_scene):
+def test_a_cancelled_call_is_known_until_its_record_expires_also_behind_its_placeholder(sync_scene):
     scene = sync_scene
     ref = scene.send()
     scene.end(ref, "cancelled")

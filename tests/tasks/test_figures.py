@@ -97,7 +97,7 @@ def test_all_runs_are_the_duration_and_the_wait_ends_at_the_first_start(app, que
     assert abs(status.sent_at - sent_at) < timedelta(seconds=0.01)
     assert status.finished_at.timestamp() == pytest.approx(app.clock(), abs=0.01)
     assert (times(app, call), figures(app)) == ((5, 33), (1, 33, 33, 5))
-    app.clock.advance(DAY + 1)
+    app.clock.advance(14 * DAY + 1)
     assert app.tasks.status(app.engine, call) is None
 
 

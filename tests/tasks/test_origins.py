@@ -40,7 +40,7 @@ def test_each_way_to_send_is_known_after_both_calls_have_ended(each_app, in_test
     assert {(each.status.state, reader(app).sent_by(each.ref)) for each in sent} == {("succeeded", (ref, None))}
     assert reader(app).sent_calls(ref, 2) == sent[:2]
     assert reader(app).sent_by(ref) is None
-    app.clock.advance(86400 + 1)
+    app.clock.advance(14 * 86400 + 1)
     app.drain()
     assert reader(app).sent_calls(ref) == []
 

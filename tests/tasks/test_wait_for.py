@@ -93,7 +93,7 @@ def test_a_cancelled_or_expired_call_raises_a_kept_error_however_long_the_others
     app, record, errors = each_app, each_app.recorder(), []
     failed, slow = (
         record.options(delay=10, expires=1).send(app.engine),
-        record.options(delay=5 * 86400).send(app.engine),
+        record.options(delay=37 * 86400).send(app.engine),
     )
 
     @workflow(app)
@@ -110,7 +110,7 @@ def test_a_cancelled_or_expired_call_raises_a_kept_error_however_long_the_others
     if ending == "cancelled":
         app.tasks.cancel(app.engine, failed)
     for _ in range(4):
-        app.clock.advance(2 * 86400 + 1)
+        app.clock.advance(15 * 86400 + 1)
         prune(app)
         if is_released:
             app.queue("default").release(sent.id)
@@ -138,7 +138,7 @@ def test_a_call_that_a_step_has_sent_is_known_as_cancelled_however_late_the_wait
     app.drain()
     app.tasks.cancel_all(app.engine, task=record)
     for _ in range(2):
-        app.clock.advance(2 * 86400)
+        app.clock.advance(15 * 86400)
         prune(app)
     app.tasks.signal(app.engine, "packed")
     app.drain()

@@ -9,6 +9,7 @@ from typing import Any
 from sqlalchemy import Engine
 from typing_extensions import override
 
+from qstore.calls.capping import Cap
 from qstore.calls.origins import BATCH, Origins
 from qstore.calls.pruning import Records
 from qstore.calls.stored import StoredCall
@@ -55,7 +56,7 @@ class TaskHandler(Handler):
         self.waker = waker
         self.shared_periodic = periodic
         self._plans: dict[Task[..., Any] | None, TaskPlan] = {}
-        self.prune = partial(_prune, stores)
+        self.prune = partial(_prune, stores, Cap(queue))
         admission = Admission(self.tasks, stores, waker)
         order = OrderAcrossNames(stores, queue)
         keys = UniqueKeys(stores)
@@ -107,11 +108,12 @@ class TaskHandler(Handler):
         return CallJob(self._shared, plan, message, stored, engine)
 
 
-def _prune(stores: CallStores, join: Join) -> int:
+def _prune(stores: CallStores, cap: Cap, join: Join) -> int:
     """Delete a batch of expired keys, of old records of calls, and of the keys of such calls. Returns their number."""
     stores = stores.joined(join)
     deleted = sweep(stores.localkv, BATCH)
     if stores.activity.has_calls():
         deleted += Records(stores).prune()
+        deleted += Records(stores).delete_early(cap.next_batch(stores))
         deleted += Origins(stores).prune()
     return deleted

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from qstore.backends.aio.binds import is_async
-from qstore.calls.stores import CallStores
+from qstore.calls.ending import STORED_FOR
+from qstore.calls.stores import STEP_HISTORY, CallStores
 from qstore.common.validation import check_int, seconds
 from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks.defining.task import Catalog
@@ -15,9 +16,6 @@ from qstore.tasks.running.waking import Waker
 from qstore.tasks.schedules.in_code import Schedules
 from qstore.worker import AsyncWorker, Worker
 from qstore.worker.settings import HIGHEST_CONCURRENCY, TotalConcurrency, check_callbacks, check_periodic, new_worker_id
-
-HISTORY = 86400
-"""Seconds for which the activity store keeps the successes of tasks."""
 
 NO_ENGINE = (
     "expected sessions that know their engine by now. With Flask, create the worker in `with app.app_context():`, and"
@@ -53,7 +51,7 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
             raise InvalidInput("sessions", f"{mismatch}, or leave its queue {task.queue!r} to another worker (queues=)")
         if task.parameters.takes_context and not has_around:
             raise task.missing_around()
-    shared_options = {"history": HISTORY, **options}
+    shared_options = {"history": STORED_FOR, **options}
     if shared_options.get("worker_id") is None:
         shared_options["worker_id"] = new_worker_id()
     waker = Waker(tasks)
@@ -65,12 +63,13 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
         localkv = tasks.localkv(factory)
     except RuntimeError as error:  # as Flask-SQLAlchemy raises
         raise InvalidInput("sessions", NO_ENGINE) from error
-    stores = CallStores(tasks.all_queues, repositories.__getitem__, lambda: localkv)
+    history = None if shared_options["history"] is None else seconds("history", shared_options["history"])
+    step_history = (history or 0) if "history" in options else STEP_HISTORY
+    stores = CallStores(tasks.all_queues, repositories.__getitem__, lambda: localkv, step_history=step_history)
     for task in tasks.registered.values():
         for limit in task.task_limits:
             limit.check_length(stores.sql.longest_limit_key)
     workers = []
-    history = None if shared_options["history"] is None else seconds("history", shared_options["history"])
     for name in names:
         queue_options = {"concurrency": concurrency[name], "periodic": schedules.periodic(name)}
         handler = TaskHandler(
