@@ -19,7 +19,7 @@ from sqlalchemy import inspect, or_, select
 from qstore.activity import ActivityRepository
 from qstore.calls import search, trail
 from qstore.calls.causes import BY_CANCEL, Cause, cause_key
-from qstore.calls.filter import CallFilter
+from qstore.calls.filter import CallFilter, nested_name_error
 from qstore.calls.origins import Origin, SentCall, decode_sent
 from qstore.calls.places import Place, connected, rows_in, stored_name
 from qstore.calls.records import CallCount, CallPage, CallStatus, Progress, parse_ref
@@ -207,13 +207,29 @@ class CallReader:
         return call.state
 
     def find(
-        self, filter: CallFilter = ALL, limit: int = 100, *, after: str | None = None, seconds: float = inf
+        self, filter: CallFilter = ALL, limit: int | None = None, *, after: str | None = None, seconds: float = inf
     ) -> CallPage:
         """Return a page of calls, newest first. `after`: `next` of the page before. `seconds`: how long to search."""
-        limit = check_int("limit", limit, at_least=1, at_most=HIGHEST_INTEGER - 1)
+        most = HIGHEST_INTEGER - 1
+        if limit is not None:
+            most = check_int("limit", limit, at_least=1, at_most=most)
         deadline = time.monotonic() + seconds
-        page = search.page(self._queues_to_search(filter), self._clock, filter, limit, after, deadline)
+        page = search.page(self._queues_to_search(filter), self._clock, filter, most, after, deadline)
         return replace(page, calls=self._with_progress(page.calls))
+
+    def refuse_nested_names(self, filter: CallFilter, seconds: float = inf) -> None:
+        """Raise InvalidInput for a name with a dot in a filter, unless a call has an argument of that name.
+
+        A search that takes longer than `seconds` refuses nothing.
+        """
+        for name in filter.arguments:
+            if "." in name:
+                deadline = time.monotonic() + seconds
+                page = search.page(
+                    self._queues_to_search(filter), self._clock, CallFilter.having(name), 1, None, deadline
+                )
+                if not page.calls and not page.is_cut:
+                    raise nested_name_error(name)
 
     def count(
         self,

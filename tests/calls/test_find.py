@@ -70,7 +70,7 @@ def test_values_are_compared_as_send_encodes_them(app):
     for name, value in arguments.items():
         for task in (pay, "pay", None):
             assert [call.ref for call in app.tasks.find(app.engine, task=task, arguments={name: value})] == [sent.ref]
-    assert app.tasks.find(app.engine, arguments={"tries": 3}) == []
+    assert [call.ref for call in app.tasks.find(app.engine, arguments={"tries": 3})] == [sent.ref]
 
 
 def test_pages_merge_the_queues_and_end_with_the_calls_without_a_time(each_database):
