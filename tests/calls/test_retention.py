@@ -58,7 +58,7 @@ def test_the_cap_deletes_the_oldest_final_states_but_no_result_and_no_outcome(ea
     with_result = answer.send(app.engine)
     app.drain()
     deleted, *newest = record.send_many(app.engine, [{}] * 3)
-    app.tasks.stores.localqueue(app.engine, name="default", clock=app.clock).delete(deleted.id)
+    app.tasks.stores.localqueue(app.engine, name="default", clock=app.tasks.clock).delete(deleted.id)
     app.tasks.cancel_all(app.engine, task=record)
 
     after(app, HOUR - 60)
