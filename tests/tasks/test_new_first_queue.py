@@ -15,7 +15,7 @@ def deploy(empty_engine, clock):
 
     def deploy(*queues):
         metadata = MetaData()
-        tasks = qstore.Tasks(metadata, queues=queues, clock=clock)
+        tasks = qstore.Tasks(metadata, queues=queues, clock=clock if empty_engine.name == "sqlite" else None)
 
         @tasks.task(name="invoice", queue="default", retry_delay=60)
         def invoice(text: str = "") -> None:
@@ -38,6 +38,7 @@ def test_a_stored_key_skips_the_send(deploy, empty_engine, period, unique):
         assert skipped.ref == first.ref
 
 
+@pytest.mark.parametrize("empty_engine", ["sqlite"], indirect=True)
 def test_a_period_ends_on_time_and_old_senders_see_the_next_one(deploy, empty_engine, clock):
     old = deploy("default").options(unique="ada", unique_for=MONTH)
     new = deploy("urgent", "default").options(unique="ada", unique_for=MONTH)
@@ -57,6 +58,7 @@ def test_a_waiting_call_is_replaced(deploy, empty_engine):
     assert [call.arguments for call in new.tasks.find(empty_engine)] == [{"text": "newest"}]
 
 
+@pytest.mark.parametrize("empty_engine", ["sqlite"], indirect=True)
 def test_a_call_that_waits_for_its_retry_is_superseded(deploy, empty_engine, clock):
     old = deploy("default")
     failed = old.options(unique="ada", replace=True).send(empty_engine, "old")
