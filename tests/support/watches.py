@@ -23,8 +23,8 @@ def temporary_watches() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         for module in (flushes, unseen):
             patch.setattr(module, "_watches", list(module._watches))
+            patch.setattr(module, "event", SimpleNamespace(listen=listen, contains=event.contains))
             if not module._listen.cache_info().currsize:
-                patch.setattr(module, "event", SimpleNamespace(listen=listen))
                 patch.setattr(module, "_listen", cache(module._listen.__wrapped__))
         stack.callback(flushes._watches_of.cache_clear)
         stack.callback(unseen._watches_of.cache_clear)

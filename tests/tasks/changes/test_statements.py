@@ -1,10 +1,23 @@
 """A session refuses the statements for which `tasks.on` would miss a call."""
 
 import pytest
-from sqlalchemy import Column, Integer, MetaData, Table, create_engine, delete, event, insert, select, text, update
+from sqlalchemy import (
+    Column,
+    ForeignKey,
+    Integer,
+    MetaData,
+    Table,
+    create_engine,
+    delete,
+    event,
+    insert,
+    select,
+    text,
+    update,
+)
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.exc import IntegrityError
-from sqlalchemy.orm import Session, aliased
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_column
 
 import qstore
 from tests.support.application import Note
@@ -196,3 +209,28 @@ def test_an_atomic_task_is_refused_also_after_its_commit(watched):
     purge.send(watched.engine)
     watched.drain()
     assert watched.calls == [True]
+
+
+def test_a_subclass_that_is_defined_after_the_watch_is_watched_too(empty_engine):
+    class Base(DeclarativeBase):
+        pass
+
+    class Parcel(Base):
+        __tablename__ = "parcels"
+        id: Mapped[int] = mapped_column(primary_key=True)
+
+    tasks = qstore.Tasks(Base)
+    tasks.on(Parcel, changed=True)(tasks.task(by_id))
+
+    class Letter(Parcel):
+        __tablename__ = "letters"
+        id: Mapped[int] = mapped_column(ForeignKey(Parcel.id), primary_key=True)
+        pages: Mapped[int]
+
+    Base.metadata.create_all(empty_engine)
+    with Session(empty_engine) as session:
+        session.add(letter := Letter(id=1, pages=1))
+        session.commit()
+        assert is_refused(session, lambda _: session.execute(update(Letter).values(pages=2)))
+        letter.pages = Letter.pages + 1
+        assert [call.arguments for call in tasks.sent(session)] == [{"id": 1}]
