@@ -38,7 +38,7 @@ def test_a_task_with_a_session_takes_effect_once(each_app: Application, queue: s
     app = each_app
     record = app.recorder(queue="reports")
 
-    @app.task(queue=queue, retry_delay=0)
+    @app.task(queue=queue, atomic=True, retry_delay=0)
     def write(session: Session) -> None:
         session.add(Note(text=f"attempt {attempt()}"))
         record.send(session, attempt())
@@ -55,7 +55,7 @@ def test_a_task_that_uses_the_scoped_session_takes_effect_once(each_database: Ap
     app = each_database
     scoped = scoped_session(app.sessions)
 
-    @app.task(retry_delay=0)
+    @app.task(atomic=True, retry_delay=0)
     def write() -> None:
         scoped.add(Note(text=f"attempt {attempt()}"))
         scoped.commit()

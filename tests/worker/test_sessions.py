@@ -115,7 +115,7 @@ def test_own_transactions_of_a_handler_are_committed_with_the_ack_or_not_at_all(
 
     for habit in HABITS:
         shop.send("a")
-        assert shop.worker(handle, retry_delay=lambda _: 0, max_attempts=2).drain() == 1
+        assert shop.worker(handle, atomic=True, retry_delay=lambda _: 0, max_attempts=2).drain() == 1
         assert (shop.effects(), shop.dead_letters(), shop.waiting()) == ([1, 2], [], 0), habit
         assert not any(seen), habit
         with Session(shop.engine) as session, session.begin():
@@ -186,7 +186,7 @@ def fail_once(habit: Callable[[Any], None], session: Any, message: Any) -> None:
 
 def test_a_session_with_binds_is_covered(own_shop: Shop) -> None:
     sessions = sessionmaker(binds={Base: for_worker(own_shop.engine)})
-    worker = Worker(own_shop.queue, lambda *it: fail_once(commits, *it), session=sessions, retry_delay=lambda _: 0)
+    worker = Worker(own_shop.queue, lambda *it: fail_once(commits, *it), session=sessions, atomic=True, retry_delay=0)
     assert (worker.drain(), own_shop.effects(), own_shop.dead_letters()) == (1, [1, 2], [])
 
 
@@ -206,7 +206,7 @@ def test_code_that_uses_a_scoped_session_gets_that_of_the_handler(own_shop: Shop
     def handle(_session: Session, message: Any) -> None:
         fail_once(commits, scoped, message)
 
-    assert Worker(own_shop.queue, handle, session=scoped, around=around, retry_delay=lambda _: 0).drain() == 1
+    assert Worker(own_shop.queue, handle, session=scoped, around=around, atomic=True, retry_delay=0).drain() == 1
     assert seen == ["no mail server", [], [1, 2]]
 
 
@@ -268,7 +268,7 @@ def test_an_async_handler_can_use_a_scoped_session_and_close_it(own_shop: Shop) 
 
         try:
             queue = STORES.localqueue(engine)
-            return await AsyncWorker(queue, handle, session=scoped, around=around, retry_delay=lambda _: 0).drain()
+            return await AsyncWorker(queue, handle, session=scoped, around=around, atomic=True, retry_delay=0).drain()
         finally:
             await engine.dispose()
 
