@@ -77,11 +77,13 @@ def read_only_cache(url, twin):
 
 @only_sqlite
 def test_none_is_computed_once_and_a_task_is_not_told_of_the_lock(get_or_compute):
-    compute, observer = mock.Mock(return_value=None), mock.Mock()
-    token = lock_keeper.set(observer)
+    compute, keeper = mock.Mock(return_value=None), mock.Mock()
+    keeper.close_later.return_value = False
+    token = lock_keeper.set(lambda: keeper)
     assert [get_or_compute(compute, wait=PATIENCE) for _ in range(2)] == [None, None]
     lock_keeper.reset(token)
-    assert (compute.call_count, observer.call_count) == (1, 0)
+    assert compute.call_count == 1
+    keeper.note_taken.assert_not_called()
 
 
 @only_sqlite

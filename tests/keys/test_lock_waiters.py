@@ -96,7 +96,7 @@ def stuck_poller(kv, monkeypatch):
     """A thread that has the turn for the lock `report`, and fails once the returned event is set."""
     has_turn, may_fail = threading.Event(), threading.Event()
 
-    def hang(_):
+    def hang(_deadline, _keeper):
         has_turn.set()
         may_fail.wait()
         raise StoreBusy("no answer")

@@ -97,9 +97,9 @@ def test_the_waiters_of_two_tenants_do_not_wait_for_each_other(kv, tenants, monk
     monkeypatch.setattr(lock_state, "LONGEST_WAIT_FOR_TURN", 600)
     polling, poll = set(), Lock._poll
 
-    def noted_poll(lock, deadline):
+    def noted_poll(lock, deadline, keeper):
         polling.add(tenant.get())
-        return poll(lock, deadline)
+        return poll(lock, deadline, keeper)
 
     def use_lock():
         with kv.lock("import", wait=55):
