@@ -193,3 +193,11 @@ def test_a_view_and_the_application_list_the_same_schedules_beside_a_stray_key(e
     with qstore.open_view(empty_engine) as view:
         [localkv] = view._choose("localkv", None)
         assert [(it["task"], it["key"]) for it in matching(localkv, None, "", size=2)] == expected
+
+
+def test_find_schedules_returns_all_matches_unless_it_gets_a_limit(empty_engine):
+    app = application(empty_engine)
+    app.metadata.create_all(empty_engine)
+    store(app.tasks, empty_engine, range(130), LONG_AGO, "a")
+    assert len(app.tasks.find_schedules(empty_engine)) == 130
+    assert len(app.tasks.find_schedules(empty_engine, limit=3)) == 3
