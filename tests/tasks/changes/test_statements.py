@@ -20,7 +20,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_column
 
 import qstore
-from tests.support.application import Note
+from tests.support.application import Note, only_sqlite
 from tests.tasks.changes.shop import Gift, Order, Sample, in_shop
 from tests.tasks.kinds import mysql_in_ci
 
@@ -234,3 +234,11 @@ def test_a_subclass_that_is_defined_after_the_watch_is_watched_too(empty_engine)
         assert is_refused(session, lambda _: session.execute(update(Letter).values(pages=2)))
         letter.pages = Letter.pages + 1
         assert [call.arguments for call in tasks.sent(session)] == [{"id": 1}]
+
+
+@only_sqlite
+@in_shop
+def test_an_insert_or_replace_counts_as_an_update(shop):
+    shop.on(changed="state")
+    statement = insert(Order).prefix_with("OR REPLACE").values(id=1, kind="order")
+    assert is_refused(shop.session, lambda session: session.execute(statement))
