@@ -115,6 +115,19 @@ def test_drain_raises_the_tasks_error_with_the_reason_as_a_note(each_app, work):
     assert notes_of_drain(each_app, define(each_app, work)) == [NOT_RETRIED]
 
 
+def test_a_commit_of_only_a_deferred_send_counts(app):
+    record = app.recorder()
+
+    def commit_send(session):
+        record.send_on_commit(session)
+        session.commit()
+
+    mail = define(app, commit_send)
+    assert notes_of_drain(app, mail) == [NOT_RETRIED]
+    app.calls.clear()
+    assert state_after_worker(app, mail) == "dead"
+
+
 @pytest.mark.parametrize("work", [flush, savepoint, close, commit_after_rollback, commit_of_read])
 def test_a_task_that_has_committed_no_write_is_retried(app, work):
     mail = define(app, work)

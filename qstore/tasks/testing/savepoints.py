@@ -51,6 +51,7 @@ class Savepoints:
         self.has_committed_write = False
         """Whether an atomic task has committed a write since `note_task_start`."""
         self._uncommitted_since: WriteMark | None = None
+        self._earlier_deferred = 0
         self._begun_by_task: list[SessionTransaction] = []
         """The savepoints that stand for the `session.begin()` of an atomic task."""
         self._call_savepoint = self._begin(nested=True)
@@ -95,9 +96,13 @@ class Savepoints:
         """Begin to note the commits of an atomic task. Those of `around` and middleware do not count."""
         if self._atomic:
             self._uncommitted_since = WriteMark([self._connection])
+            self._earlier_deferred = commit_writes.count(self._session)
 
     def _note_commit(self) -> None:
-        if self._uncommitted_since is not None and self._uncommitted_since.has_later_writes([self._connection]):
+        if self._uncommitted_since is None:
+            return
+        has_deferred = commit_writes.count(self._session) > self._earlier_deferred
+        if has_deferred or self._uncommitted_since.has_later_writes([self._connection]):
             self.has_committed_write = True
 
     def _after_commit(self, session: Session) -> None:
