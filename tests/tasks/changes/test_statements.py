@@ -20,7 +20,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_column
 
 import qstore
-from tests.support.application import Note, only_sqlite
+from tests.support.application import Note
 from tests.tasks.changes.shop import Gift, Order, Sample, in_shop
 from tests.tasks.kinds import mysql_in_ci
 
@@ -236,7 +236,7 @@ def test_a_subclass_that_is_defined_after_the_watch_is_watched_too(empty_engine)
         assert [call.arguments for call in tasks.sent(session)] == [{"id": 1}]
 
 
-@only_sqlite
+@pytest.mark.parametrize("each_app", ["sqlite"], indirect=True)
 @in_shop
 def test_an_insert_or_replace_counts_as_an_update(shop):
     shop.on(changed="state")
