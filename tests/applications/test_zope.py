@@ -88,5 +88,5 @@ def test_worker_commits_the_changes_of_a_handler_with_the_ack(shop: Shop, explic
             raise ConnectionError
 
     shop.send("nothing", "writes")
-    Worker(shop.queue, handle, session=managed(shop.engine, manager), retry_delay=lambda _: 0).drain()
+    Worker(shop.queue, handle, session=managed(shop.engine, manager), atomic=True, retry_delay=0).drain()
     assert (shop.effects(), shop.waiting(), shop.dead_letters()) == ([2, 22], 0, [])
