@@ -35,6 +35,11 @@ __all__ = ["copy", "export", "import_"]
 
 _log = logging.getLogger("qstore.transfer")
 
+_WRITTEN_MEANWHILE = (
+    "a process wrote to one of them during the copy (stop the processes that write, or use export and import)"
+)
+_REORDERED = "the lines of the file are not in the order in which export has written them"
+
 
 def copy(
     source: Target,
@@ -57,7 +62,8 @@ def copy(
     behind signals, schedules or their pauses, or calls of other queues that are listed in `after=`.
     """
     with ExitStack() as closing:
-        return write_stores(target, _source(source, closing, naming, queue, warn), track, warn)
+        rows = _source(source, closing, naming, queue, warn)
+        return write_stores(target, rows, track, warn, cause_of_difference=_WRITTEN_MEANWHILE)
 
 
 def export(
@@ -108,7 +114,7 @@ def import_(
         )
         if queue is not None:
             source = with_records(source, blocks_in(lambda: read_file(text), queue))
-        return write_stores(target, source, track, warn, in_target)
+        return write_stores(target, source, track, warn, in_target, cause_of_difference=_REORDERED)
 
 
 def _source(

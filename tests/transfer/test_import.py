@@ -217,3 +217,14 @@ def test_database_in_use_is_refused_without_opening_it(
         patch.setattr("qstore.transfer.files.open", lambda *_: pytest.fail("the file was opened"), raising=False)
         with pytest.raises(InvalidInput, match="found a SQLite database"):
             import_(tmp_path / name, f"{tmp_path / 'target'}/")
+
+
+def test_reordered_lines_are_refused_without_blaming_a_writer(tmp_path: Path) -> None:
+    with LocalKvRepository.open(tmp_path / "source") as kv:
+        kv.put_many({"a": b"1", "b": b"2"})
+    file = tmp_path / "reordered.jsonl"
+    export(tmp_path / "source", file)
+    header, first, second, *rest = file.read_text().splitlines(keepends=True)
+    file.write_text("".join([header, second, first, *rest]))
+    with pytest.raises(InvalidInput, match="not in the order in which export has written them"):
+        import_(file, f"{tmp_path / 'target'}/")
