@@ -78,6 +78,14 @@ def test_delete_many_counts_each_live_key_once(kv, backend):
 
 
 @every_backend
+def test_keys_that_are_the_same_number_stay_apart(kv):
+    keys = ["89490200001234567890", "89490200001234567891", "1", "01", "1.0"]
+    kv.put_many(dict.fromkeys(keys, b"active"))
+    assert set(kv.get_many([keys[0], "1"])) == {keys[0], "1"}
+    assert kv.delete_many([keys[0], "1"]) == 2
+
+
+@every_backend
 def test_delete_prefix_works_in_batches_and_takes_no_pattern(kv, backend, monkeypatch):
     monkeypatch.setattr("qstore.localkv.batches.BATCH", 2)
     kv.put_many(dict.fromkeys(["a", "a:", "a:ü", "a;", "A:b", "a%b", "a_b"], b""))
