@@ -35,6 +35,7 @@ from typing_extensions import override
 from qstore.common.clock import EPOCH, utc
 from qstore.orm import mysql
 from qstore.orm.call_functions import LAST_SECOND
+from qstore.orm.epochs import with_time_zone
 from qstore.orm.functions import define
 
 FIRST_SECOND = -62_135_596_800
@@ -44,21 +45,25 @@ MICROSECONDS = 1_000_000
 
 
 class _Time(TypeDecorator[datetime]):
-    """A time that is read in UTC. A query can compare it with a datetime, a date or an ISO text, by default in UTC."""
+    """A time that is read in UTC. A query can compare it with an aware datetime, a day in UTC, or an ISO text."""
 
     impl = DateTime(timezone=True)
     cache_ok = True
 
     @override
     def coerce_compared_value(self, op: OperatorType | None, value: Any) -> Any:
+        if isinstance(value, datetime):
+            with_time_zone(value)  # raises in the line that has the comparison
         return self if isinstance(value, (date, str)) else self.impl_instance.coerce_compared_value(op, value)
 
     @override
     def process_bind_param(self, value: Any, dialect: Dialect) -> datetime | None:
         if value is None:
             return None
-        if isinstance(value, date) and not isinstance(value, datetime):
-            value = datetime.combine(value, time(), UTC)
+        if isinstance(value, datetime):
+            return utc(with_time_zone(value))
+        if isinstance(value, date):
+            return datetime.combine(value, time(), UTC)
         return utc(value)
 
     @override

@@ -4,6 +4,7 @@ from datetime import UTC, date, datetime, timedelta, timezone
 
 import pytest
 from sqlalchemy import DateTime, extract, func, insert, inspect, select, text, update
+from sqlalchemy.exc import StatementError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_column
 
 import qstore
@@ -110,11 +111,21 @@ def test_days_and_hours_are_those_of_utc(session):
     assert session.scalar(select(func.min(Message.enqueued_at_utc))) == LATE - MINUTE
 
 
+def test_a_naive_datetime_is_refused(session):
+    twin = Message.enqueued_at_utc
+    naive = LATE.replace(tzinfo=None)
+    for compare in (lambda: twin > naive, lambda: twin.between(LATE, naive), lambda: func.max(twin) == naive):
+        with pytest.raises(qstore.InvalidInput, match="with a time zone"):
+            compare()
+    with pytest.raises(StatementError, match="with a time zone"):
+        ids(session, twin.in_([LATE, naive]))
+
+
 def test_a_twin_compares_with_values(session):
     send_at(session, LATE - MINUTE, LATE, LATE + DAY)
     twin = Message.enqueued_at_utc
     in_lima = LATE.astimezone(timezone(timedelta(hours=-5)))
-    for time in (LATE, in_lima, LATE.replace(tzinfo=None), LATE.isoformat()):
+    for time in (LATE, in_lima, LATE.isoformat()):
         assert ids(session, twin >= time) == [2, 3]
         assert ids(session, twin.in_([time])) == [2]
         assert ids(session, twin.between(time, time)) == [2]
