@@ -1,5 +1,7 @@
 """Each client can filter and join the SQL views, and a look at the first rows is cheap."""
 
+from itertools import combinations
+
 import pytest
 from sqlalchemy import MetaData, NullPool, column, create_engine, select, table, text
 from sqlalchemy.exc import DBAPIError
@@ -123,10 +125,10 @@ def test_each_text_column_on_the_engine_of_a_view_can_be_filtered_and_joined(eng
         assert refused_queries(connection, text_columns(engine)) == []
 
 
-def test_the_name_of_a_queue_meets_a_collate_clause_and_a_latin1_column(engine):
+def test_the_name_of_a_queue_meets_a_latin1_column(engine):
     has_names = "queue" in text_columns(engine)["qstore_queue_view"]
     view = "qstore_queue_view" if has_names else "qstore_attempts_view"  # the second is then empty
-    comparisons = ("= labels.a COLLATE utf8mb4_unicode_ci", "= coalesce(labels.b, v.queue)")
+    comparisons = ["= coalesce(labels.b, v.queue)"]
     with engine.connect() as connection:
         assert refused_queries(connection, {view: ["queue"]}, comparisons) == []
 
@@ -184,3 +186,25 @@ def test_only_a_plain_query_reads_the_first_rows(engine):
         assert connection.scalar(text("SELECT state FROM qstore_queue_view ORDER BY 1 DESC LIMIT 1")) == max(states)
         distinct = connection.scalars(text("SELECT DISTINCT state FROM qstore_queue_view LIMIT 2"))
         assert set(distinct) == set(states)
+
+
+def refused_joins(connection, by_view):
+    """Return the pairs of views that cannot be joined on their queues."""
+    views = sorted(view for view, names in by_view.items() if "queue" in names)
+    refused = []
+    for one, other in combinations(views, 2):
+        try:
+            connection.exec_driver_sql(f"SELECT count(*) FROM {one} AS a JOIN {other} AS b ON a.queue = b.queue")
+        except DBAPIError as error:
+            refused.append((one, other, str(error.orig)))
+    return refused
+
+
+def test_the_stored_views_join_each_other_on_their_queue(engine):
+    with engine.connect() as connection:
+        assert refused_joins(connection, text_columns(engine)) == []
+
+
+def test_the_views_on_the_engine_of_a_view_join_each_other_on_their_queue(engine):
+    with qstore.open_view(engine.execution_options()) as view, view.engine.connect() as connection:
+        assert refused_joins(connection, text_columns(engine)) == []

@@ -9,6 +9,7 @@ from typing_extensions import override
 from qstore.backends.database.dialect import TimesAsParameters
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import MYSQL_MILLISECONDS, MYSQL_NOW
+from qstore.formats.mysql import BY_BYTES
 
 
 class MySQLDialect(TimesAsParameters):
@@ -97,9 +98,8 @@ class MySQLDialect(TimesAsParameters):
     def constant(self, literal: str, type: str) -> str:
         if type != self.text_type:
             return super().constant(literal, type)
-        # The text gets the binary collation of JSON, which conflicts with none. That of a cast would conflict with a
-        # joined column, and a COLLATE clause with one in the client's query.
-        return f"concat({literal}, left(json_array(''), 0))"
+        # Any other collation would conflict with that of the stored columns, when a query joins two views.
+        return f"CONVERT({literal} USING utf8mb4) {BY_BYTES}"
 
     @override
     def concat(self, *texts: str) -> str:
