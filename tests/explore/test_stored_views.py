@@ -14,7 +14,7 @@ import qstore
 from qstore import migrate, steps
 from qstore.explore.sql_views import NAMES
 from tests.support.cli_runner import run
-from tests.support.clients import run_in_client
+from tests.support.clients import dump, run_in_client
 from tests.support.command import refused
 from tests.support.conditions import wait_until
 from tests.support.databases import empty_database, for_worker
@@ -120,6 +120,15 @@ def test_each_stored_view_has_the_rows_of_the_view_on_the_engine(engine):
     store_views(engine)
     assert stored_views(engine) == set(NAMES)
     assert_same_rows_as_on_the_view(engine)
+
+
+def test_a_backup_with_stored_views_is_restored(engine, tmp_path):
+    fill(engine)
+    store_views(engine)
+    with empty_database(engine.name, tmp_path / "restored.sqlite") as restored:
+        run_in_client(restored.url, dump(engine.url))
+        assert stored_views(restored) == set(NAMES)
+        assert_same_rows_as_on_the_view(restored)
 
 
 def test_the_client_of_the_database_prints_the_rows_of_each_view(engine):

@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -21,13 +22,36 @@ def _command(url):
     if url.get_backend_name() == "sqlite":
         return [_installed("sqlite3"), "-bail", "-separator", SEPARATOR, "-nullvalue", "NULL", url.database]
     if url.get_backend_name() == "postgresql":
-        address = url.set(drivername="postgresql").render_as_string(hide_password=False)
         output = ["-Atq", "-F", SEPARATOR, "-P", "null=NULL"]
-        return [postgres.program("psql"), "-X", "-v", "ON_ERROR_STOP=1", *output, address]
-    program = _installed(os.environ.get("QSTORE_TEST_MYSQL_CLIENT", "mysql"))
-    login = [f"--host={url.host}", f"--port={url.port}", f"--user={url.username}", f"--password={url.password or ''}"]
+        return [postgres.program("psql"), "-X", "-v", "ON_ERROR_STOP=1", *output, _address(url)]
     output = ["--batch", "--raw", "--skip-column-names", "--default-character-set=utf8mb4"]
-    return [program, "--no-defaults", *login, *output, url.database]
+    return [_mysql_client(), *_mysql_login(url), *output, url.database]
+
+
+def _address(url):
+    return url.set(drivername="postgresql").render_as_string(hide_password=False)
+
+
+def _mysql_client():
+    return _installed(os.environ.get("QSTORE_TEST_MYSQL_CLIENT", "mysql"))
+
+
+def _mysql_login(url):
+    login = [f"--host={url.host}", f"--port={url.port}", f"--user={url.username}", f"--password={url.password or ''}"]
+    return ["--no-defaults", *login]
+
+
+def dump(url):
+    """Return a backup of a database as a script, made with the database's own tool."""
+    if url.get_backend_name() == "sqlite":
+        command = [_installed("sqlite3"), url.database, ".dump"]
+    elif url.get_backend_name() == "postgresql":
+        command = [postgres.program("pg_dump"), _address(url)]
+    else:
+        client = Path(shutil.which(_mysql_client()) or "")
+        program = client.with_name("mariadb-dump" if client.name == "mariadb" else "mysqldump")
+        command = [program, *_mysql_login(url), "--single-transaction", url.database]
+    return subprocess.run(command, capture_output=True, check=True, timeout=100).stdout.decode()
 
 
 def run_in_client(url, script):
