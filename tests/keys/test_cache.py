@@ -5,11 +5,13 @@ import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from datetime import datetime
 from typing import Annotated
 from unittest import mock
+from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BeforeValidator, TypeAdapter
+from pydantic import BaseModel, BeforeValidator, TypeAdapter
 from sqlalchemy import event, make_url
 from sqlalchemy.orm import Session
 
@@ -232,3 +234,19 @@ def test_the_error_for_binary_data_names_a_type_that_works(kv):
     charts = kv.cache("charts", eval(advised, {"TypeAdapter": TypeAdapter}), ttl=60)
     charts.put("sales", b"\x89PNG")
     assert charts.get("sales") == b"\x89PNG"
+
+
+class Meeting(BaseModel):
+    start: datetime
+    note: str | None = None
+
+
+def test_a_hit_has_the_unset_fields_and_the_zones_of_the_value(kv):
+    berlin = ZoneInfo("Europe/Berlin")
+    meetings = kv.cache("meetings", Meeting, ttl=60)
+    meetings.put("next", Meeting(start=datetime(2027, 3, 22, 9, tzinfo=berlin)))
+
+    hit = meetings.get("next")
+
+    assert hit.model_fields_set == {"start"}
+    assert hit.start.tzinfo is berlin

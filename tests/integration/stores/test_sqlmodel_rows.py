@@ -11,6 +11,7 @@ import pytest
 from pydantic import BaseModel, PlainSerializer, PlainValidator, computed_field
 from sqlalchemy import JSON, Column, Integer, MetaData, PickleType, String, TypeDecorator, Uuid, create_engine, func
 from sqlalchemy.orm import Session
+from sqlalchemy.orm.exc import DetachedInstanceError
 
 import qstore
 from qstore import steps
@@ -479,3 +480,34 @@ def test_values_without_rows_or_empty_dicts_are_not_searched(session, monkeypatc
     stores.localqueue(session).send(Note.model_validate({"items": [item]}))
     stores.transport(session).publish("shop", qstore.Event(kind="new", data={"items": [item]}))
     assert not searched
+
+
+def test_a_relationship_of_a_cached_row_raises_until_a_session_has_the_row(session, pear):
+    session.refresh(pear)
+    products = stores.localkv(session.bind).cache("products", Product, ttl=60)
+    products.put("pear", pear)
+    session.close()
+
+    hit = products.get("pear")
+
+    assert hit.name == "pear"
+    with pytest.raises(DetachedInstanceError, match="shelf"):
+        _ = hit.shelf
+    assert session.merge(hit).shelf.id == 7
+
+
+def test_a_cache_refuses_a_new_row_with_related_rows(session):
+    products = stores.localkv(session.bind).cache("products", Product, ttl=60)
+
+    with pytest.raises(qstore.InvalidInput, match="a new Product whose relationship shelf would be lost"):
+        products.put("plum", Product(id=2, name="plum", shelf_id=8, shelf=Shelf(id=8)))
+
+
+def test_a_new_row_from_a_cache_can_be_inserted(session, pear):
+    products = stores.localkv(session.bind).cache("products", Product, ttl=60)
+    products.put("plum", Product(id=2, name="plum", shelf_id=7))
+
+    session.add(products.get("plum"))
+    session.commit()
+
+    assert session.get_one(Product, 2).name == "plum"

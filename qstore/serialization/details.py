@@ -1,0 +1,243 @@
+"""Finds and restores the *details* of a value: what equal values can differ in, and JSON does not show.
+
+These are the unset fields of models, the time zones of datetimes, and whether a row is in the database. The details are
+JSON in the shape of the value, which `docs/stored-calls.md` describes. A part without details is left out.
+
+| part | its details |
+|---|---|
+| a datetime | the name of its zone |
+| a model or dataclass | an object with `unset`, `detached`, and in `fields` the details of its fields |
+| a collection | pairs of places and their common details. A place is a text key, or else a position. None means all |
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime
+from operator import is_
+from types import NoneType
+from typing import Any, TypeVar
+from zoneinfo import ZoneInfo
+
+from pydantic import TypeAdapter
+from pydantic_core import from_json, to_json
+
+from qstore.errors import PayloadTooLarge
+from qstore.serialization.decoding import read
+from qstore.serialization.models import dump_typed
+from qstore.serialization.records import RecordType, field_values, record_type, set_field
+from qstore.serialization.rows import detach, is_in_database
+
+T = TypeVar("T")
+
+Details = Any
+
+KEYS = "keys"
+"""Stands in place of the places, for the details of the list of a dict's keys."""
+
+RESTORE_ERRORS = (ValueError, TypeError, LookupError, AttributeError, OSError)
+"""What `restore_details` raises for malformed details, or for a time zone that this host lacks."""
+
+_SEPARATOR = b"\n#"
+"""Stands between a JSON text and its details. No JSON contains it."""
+
+_SCALARS = frozenset({str, int, float, bool, NoneType})
+
+_COLLECTIONS = (dict, list, tuple, set, frozenset, deque)
+
+
+def dump_with_details(field: str, value: T, adapter: TypeAdapter[T], *, at_most: int) -> bytes:
+    """As `dump_typed`, but the details of the value follow its JSON, if it has any."""
+    dumped = dump_typed(field, value, adapter, at_most=at_most).encode()
+    details = find_details(field, value)
+    if details is None:
+        return dumped
+    dumped += _SEPARATOR + to_json(details)
+    if len(dumped) > at_most:
+        raise PayloadTooLarge(field, size=len(dumped), limit=at_most)
+    return dumped
+
+
+def read_with_details(stored: bytes, adapter: TypeAdapter[T]) -> T:
+    """Return the value that `dump_with_details` has got."""
+    json, _, details = stored.partition(_SEPARATOR)
+    value = read(json, adapter)
+    return restore_details(value, from_json(details)) if details else value
+
+
+def find_details(field: str, value: object) -> Details:
+    """Return the details of a value, or None. InvalidInput, for the argument `field`, if a row would lose others."""
+    return _Search(field).details(value)
+
+
+class _Search:
+    def __init__(self, field: str) -> None:
+        self._field = field
+        self._enclosing: set[int] = set()
+        """The ids of the records around the current part. A serializer can hide a reference to one of them."""
+
+    def details(self, value: Any) -> Details:
+        if kind := record_type(value.__class__):
+            return None if id(value) in self._enclosing else self._of_record(value, kind) or None
+        if isinstance(value, datetime):
+            return zone_name(value)
+        if not isinstance(value, _COLLECTIONS):
+            return None
+        pairs = self._of_items(value)
+        if isinstance(value, dict) and (of_keys := self._of_items(list(value))):
+            pairs.append([KEYS, of_keys])
+        return pairs or None
+
+    def _of_record(self, record: Any, kind: RecordType) -> dict[str, Any]:
+        details: dict[str, Any] = {}
+        names = kind.written
+        if kind.is_model:
+            are_set = record.__pydantic_fields_set__
+            if unset := [name for name in names + kind.computed if name not in are_set]:
+                details["unset"] = unset
+            names += tuple(getattr(record, "__pydantic_extra__", None) or ())
+        if kind.has_relationships and is_in_database(self._field, record):
+            details["detached"] = True
+        values = field_values(record, kind)
+        self._enclosing.add(id(record))
+        for name in names:
+            part = values.get(name)
+            if type(part) not in _SCALARS and (found := self.details(part)):
+                details.setdefault("fields", {})[name] = found
+        self._enclosing.remove(id(record))
+        return details
+
+    def _of_items(self, collection: Any) -> list[list[Any]]:
+        if _SCALARS.issuperset(map(type, collection.values() if isinstance(collection, dict) else collection)):
+            return []
+        pairs: dict[str, list[Any]] = {}
+        for place, item in places_in(collection):
+            if type(item) not in _SCALARS and (found := self.details(item)):
+                places, _ = pairs.setdefault(repr(found), [[], found])
+                places.append(place)
+        return [[None if len(places) == len(collection) > 1 else places, found] for places, found in pairs.values()]
+
+
+def places_in(collection: Any) -> Iterator[tuple[str | int, Any]]:
+    """Yield the place of each item of a collection, and the item."""
+    if isinstance(collection, dict):
+        for position, (key, item) in enumerate(collection.items()):
+            yield key if type(key) is str else position, item
+    else:
+        yield from enumerate(_items(collection))
+
+
+def _items(collection: Any) -> list[Any]:
+    if isinstance(collection, dict):
+        return list(collection.values())
+    if isinstance(collection, (set, frozenset)):
+        return in_order_of_json(collection)
+    return list(collection)
+
+
+def in_order_of_json(members: Iterable[Any]) -> list[Any]:
+    """Sort the members of a set, whose own order differs between processes."""
+    return sorted(members, key=lambda member: to_json(member, by_alias=False, fallback=str))
+
+
+def restore_details(value: T, details: Details) -> T:
+    """Give a value that was just decoded its details. This changes its parts in place, where they allow that.
+
+    The type can have changed since the details were stored, so those that fit no part are skipped.
+    """
+    restored: T = _restore_each([value], details)[0]
+    return restored
+
+
+def _restore_each(parts: list[Any], details: Details) -> list[Any]:
+    """Restore parts that have the same details. Handling them together keeps a long list of models fast."""
+    if isinstance(details, dict):
+        classes = set(map(type, parts))
+        for cls in classes:
+            if kind := record_type(cls):
+                records = parts if len(classes) == 1 else [part for part in parts if type(part) is cls]
+                _restore_records(records, kind, details)
+        return parts
+    if isinstance(details, str):
+        zone = ZoneInfo(details)
+        return [in_zone(part, zone) if isinstance(part, datetime) and part.tzinfo else part for part in parts]
+    return [_restore_items(part, details) if isinstance(part, _COLLECTIONS) else part for part in parts]
+
+
+def _restore_records(records: list[Any], kind: RecordType, details: dict[str, Any]) -> None:
+    if kind.is_model:
+        for stored_name in details.get("unset", ()):
+            name = kind.names.get(stored_name, stored_name)
+            for model in records:
+                model.__pydantic_fields_set__.discard(name)
+    if "fields" in details:
+        for stored_name, of_field in details["fields"].items():
+            name = kind.names.get(stored_name, stored_name)
+            parts = [field_values(record, kind).get(name) for record in records]
+            for record, part, restored in zip(records, parts, _restore_each(parts, of_field), strict=True):
+                if restored is not part:
+                    set_field(record, name, restored)
+    if kind.has_relationships and "detached" in details:
+        for row in records:
+            detach(row)
+
+
+def _restore_items(collection: Any, pairs: Details) -> Any:
+    decoded = _items(collection)
+    items = decoded.copy()
+    keys = None
+    for places, details in pairs:
+        if places is None:
+            items = _restore_each(items, details)
+        elif places == KEYS:
+            keys = _restore_items(list(collection), details) if isinstance(collection, dict) else None
+        else:
+            _restore_at(items, _positions(places, collection), details)
+    if keys is None and all(map(is_, items, decoded)):
+        return collection
+    return _refilled(collection, keys, items)
+
+
+def _restore_at(items: list[Any], positions: list[int], details: Details) -> None:
+    parts = [items[position] for position in positions]
+    restored = _restore_each(parts, details)
+    if restored is not parts:
+        for position, item in zip(positions, restored, strict=True):
+            items[position] = item
+
+
+def _positions(places: Sequence[Any], collection: Any) -> list[int]:
+    """Return the positions of those places that a collection has."""
+    if isinstance(collection, dict):
+        position_of = {key: position for position, key in enumerate(collection) if isinstance(key, str)}
+        places = [position_of.get(place, place) for place in places]
+    length = len(collection)
+    return [place for place in places if type(place) is int and place < length]
+
+
+def _refilled(collection: Any, keys: list[Any] | None, items: list[Any]) -> Any:
+    """Return a collection of the same class with other items. `keys`: other keys for a dict."""
+    if isinstance(collection, (tuple, frozenset)):
+        make = getattr(collection, "_make", type(collection))  # a named tuple takes its items as arguments
+        return make(items)
+    keys = keys or list(collection)
+    collection.clear()
+    if isinstance(collection, dict):
+        collection.update(dict(zip(keys, items, strict=True)))
+    elif isinstance(collection, set):
+        collection.update(items)
+    else:
+        collection.extend(items)
+    return collection
+
+
+def zone_name(moment: datetime) -> str | None:
+    """Return the name of a datetime's `ZoneInfo`, if it has one."""
+    return moment.tzinfo.key if isinstance(moment.tzinfo, ZoneInfo) else None
+
+
+def in_zone(moment: datetime, zone: ZoneInfo) -> datetime:
+    """Return the same instant in a time zone, with the same local time if that has the right offset."""
+    same = moment.replace(tzinfo=zone)  # `astimezone` would move a time that the change of the clocks skips
+    return same if same.utcoffset() == moment.utcoffset() else moment.astimezone(zone)
