@@ -82,18 +82,19 @@ def test_first_write_after_a_change_has_the_new_format(
         assert backend.sql("localkv", "SELECT count(*) FROM {kv} WHERE value = ?", b"2") == [(1,)], name
 
 
-def test_versions_and_cursors_are_those_of_the_present_format(backend: Backend) -> None:
+def test_versions_are_those_of_the_present_format_and_a_cursor_outlasts_a_change(backend: Backend) -> None:
     kv: Any = backend.localkv()
     kv.put_many({"k": b"1", "l": b"1"})
+    cursor = kv.scan_prefix("", limit=1).next_cursor
     for _ in range(7):  # psycopg prepares a statement after five calls
-        assert (kv.get_entry("k").version, kv.scan_prefix("", limit=1).next_cursor) == (None, "1")
+        assert kv.get_entry("k").version is None
     change_format(backend, V2)
-    assert kv.scan_prefix("", limit=1).next_cursor.startswith("ey")
+    assert kv.scan_prefix("", cursor=cursor).items == [("l", b"1")]
     for _ in range(7):
         assert kv.put("k", b"2", if_version=kv.get_entry("k").version)
     token = kv.get_entry("k").version
     change_format(backend, V1)
-    assert (kv.get_entry("k").version, kv.scan_prefix("", limit=1).next_cursor) == (None, "1")
+    assert kv.get_entry("k").version is None
     for _ in range(2):
         with pytest.raises(FormatError) as caught:
             kv.delete("k", if_version=token)
@@ -186,4 +187,3 @@ def test_versions_work_in_a_table_that_no_revision_has_made(tmp_path: Path, colu
             connection.exec_driver_sql(f"ALTER TABLE kv ADD COLUMN {column}")
         token = kv.get_entry("k").version
         assert [kv.put("k", b"2", if_version=token) for _ in range(2)] == [True, False]
-        assert kv.scan_prefix("", limit=1).next_cursor.startswith("ey")

@@ -12,6 +12,7 @@ import pytest
 
 from qstore import LocalKvRepository
 from qstore.localkv.sqlite import operations as localkv_on_sqlite
+from qstore.localkv.tokens import make_cursor
 from tests.support import histories
 from tests.support.backends import ManualClock
 from tests.support.made_files import made
@@ -60,9 +61,10 @@ def _history(seed: int, kv: LocalKvRepository, ours: Any, theirs: sqlite3.Connec
             values = (prefix, localkv_on_sqlite._end(prefix), round(clock.now * 1000), limit + 1, offset)
             expected = theirs.execute(PLAIN, values).fetchall()
             assert found.items == expected[:limit]
-            assert found.next_cursor == (str(offset + limit) if len(expected) > limit else None)
+            has_more = len(expected) > limit
+            assert found.next_cursor == (make_cursor(prefix, found.items[-1][0].encode()) if has_more else None)
             compared += offset > 0
-            cursor = (prefix, int(found.next_cursor or 0))
+            cursor = (prefix, offset + limit if has_more else 0)
         return compared
 
 

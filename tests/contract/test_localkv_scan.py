@@ -6,7 +6,7 @@ import pytest
 
 from qstore import InvalidInput
 from qstore.localkv.tokens import make_cursor
-from tests.contract.formats import each_format, only_v1
+from tests.contract.formats import each_format
 from tests.contract.locks import lock_is_free
 from tests.support.backends import Backend, ManualClock, MySQLServerBackend
 
@@ -138,12 +138,10 @@ def test_a_limit_above_the_number_of_keys_returns_all_keys(backend: Backend) -> 
         assert (len(page.items), page.next_cursor) == (2, None)
 
 
-@only_v1
-def test_the_cursor_is_a_decimal_offset_that_starts_at_0(backend: Backend) -> None:
+def test_a_decimal_offset_is_accepted_as_a_cursor(backend: Backend) -> None:
     _put(backend, *(f"k{n}" for n in range(6)))
     kv = backend.localkv()
-    assert kv.scan_prefix("k", limit=2).next_cursor == "2"
-    assert kv.scan_prefix("k", limit=2, cursor="2").next_cursor == "4"
+    assert kv.scan_prefix("k", limit=2, cursor="2").next_cursor == make_cursor("k", b"k3")
     assert kv.scan_prefix("k", cursor="0") == kv.scan_prefix("k") == kv.scan_prefix("k", cursor="000")
     assert [key for key, _ in kv.scan_prefix("k", cursor="5").items] == ["k5"]
     assert [key for key, _ in kv.scan_prefix("k", limit=1, cursor="03").items] == ["k3"]
@@ -156,7 +154,7 @@ def test_the_cursor_counts_only_live_keys(backend: Backend, clock: ManualClock) 
     clock.advance(1)
     page = kv.scan_prefix("k", limit=2)
     assert [key for key, _ in page.items] == ["k1", "k3"]
-    assert page.next_cursor == ("2" if backend.kv_format == "localkv.v1" else make_cursor("k", b"k3"))
+    assert page.next_cursor == make_cursor("k", b"k3")
     page = kv.scan_prefix("k", limit=2, cursor=page.next_cursor)
     assert ([key for key, _ in page.items], page.next_cursor) == (["k4"], None)
 
@@ -170,7 +168,6 @@ def test_the_last_page_has_no_cursor_even_if_expired_keys_follow(backend: Backen
     assert (len(page.items), page.next_cursor) == (2, None)
 
 
-@only_v1
 def test_a_cursor_past_the_end_returns_an_empty_page_without_a_cursor(backend: Backend) -> None:
     _put(backend, "k0", "k1")
     kv = backend.localkv()
@@ -184,7 +181,7 @@ NO_CURSORS = ["", " ", "-1", "+1", "1.0", "1e3", "0x10", "1_000", " 1", "1 ", "1
 NO_CURSORS += ["\u00b2", "\u0661", "\uff11", "\0", "\ud800"]
 
 
-def test_a_cursor_that_is_not_made_of_ascii_digits_is_refused(checking_backend: Backend) -> None:
+def test_an_unreadable_cursor_is_refused(checking_backend: Backend) -> None:
     kv = checking_backend.localkv()
     for cursor in NO_CURSORS:
         with pytest.raises(InvalidInput) as caught:
@@ -202,9 +199,7 @@ def test_portable_refuses_the_empty_prefix(checking_backend: Backend) -> None:
     assert kv.scan_prefix("a").items == [("a", b"a")]
 
 
-@only_v1
-def test_the_trap_is_real_an_offset_cursor_can_skip_a_key_and_iter_prefix_does_not(shared_backend: Backend) -> None:
-    """The format defines the cursor as an offset, so a deletion between two pages moves the keys behind it."""
+def test_a_scan_that_deletes_its_keys_skips_none(shared_backend: Backend) -> None:
     kv = shared_backend.localkv()
 
     def refill() -> None:
@@ -219,7 +214,7 @@ def test_the_trap_is_real_an_offset_cursor_can_skip_a_key_and_iter_prefix_does_n
             kv.delete(key)
         if (cursor := page.next_cursor) is None:
             break
-    assert seen == ["k0", "k1", "k4", "k5"]
+    assert seen == [f"k{n}" for n in range(6)]
 
     refill()
     seen = []

@@ -161,7 +161,6 @@ def test_condition_on_a_version_names_the_migration(backend: Backend) -> None:
     assert kv.get("k") == b"1"
 
 
-@only_v2
 def test_cursor_goes_on_after_its_key_even_if_keys_are_deleted(backend: Backend) -> None:
     kv = backend.localkv()
     kv.put_many(dict.fromkeys(["j", "k1", "k2", "k3", "k4", "l"], b""))
@@ -190,12 +189,6 @@ def test_bad_cursor_is_refused(checking_backend: Backend) -> None:
         with pytest.raises(InvalidInput) as caught:
             kv.scan_prefix("k", cursor=each)
         assert caught.value.field == "cursor"
-
-
-def test_cursor_of_the_other_format_is_refused(backend: Backend, kv_format: str) -> None:
-    cursor = "1" if kv_format == V2 else encoded('{"version":1,"prefix":"k","last_key":"k1"}')
-    with pytest.raises(InvalidInput, match=f"expected a cursor of {kv_format}.*Start the scan again"):
-        backend.localkv().scan_prefix("k", cursor=cursor)
 
 
 def test_pages_go_on_after_keys_that_no_call_can_name(any_bytes_backend: Backend) -> None:
