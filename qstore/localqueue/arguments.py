@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 from pydantic import BaseModel, TypeAdapter
 
 from qstore.common.validation import HIGHEST_INTEGER, Seconds, check_text, seconds, ttl_milliseconds
-from qstore.errors import InvalidType
+from qstore.errors import InvalidType, PayloadTooLarge
 from qstore.localqueue.interface import Receipt, gone_error
 from qstore.localqueue.records import ReceivedMessage
 from qstore.queues.ids import LOWEST_ID
@@ -21,9 +21,14 @@ class PartlyCounted(dict[str, Any]):
 
     def encode(self, limit: int) -> str:
         """Return the JSON. PayloadTooLarge if the other fields have more than `limit` bytes."""
+        try:
+            return dump_json("payload", self, at_most=limit)
+        except PayloadTooLarge:
+            if self.keys().isdisjoint(self.uncounted):
+                raise
         counted = {name: value for name, value in self.items() if name not in self.uncounted}
-        text = dump_json("payload", counted, at_most=limit)
-        return text if len(counted) == len(self) else dump_json("payload", dict(self), at_most=HIGHEST_INTEGER)
+        dump_json("payload", counted, at_most=limit)
+        return dump_json("payload", self, at_most=HIGHEST_INTEGER)
 
 
 def encode_payload(payload: object, limit: int, adapter: TypeAdapter[Any] | None) -> tuple[str, str]:

@@ -119,7 +119,7 @@ class RunningCall:
             mismatch = task.session_mismatch(is_async=is_async)
             if mismatch:
                 raise InvalidInput("kind", mismatch)
-        arguments = task.parameters.decode(call.arguments, call.argument_types)
+        arguments = task.parameters.decode(call.arguments, call.argument_types, call.argument_details)
         if task.parameters.takes_context and not has_around:
             raise task.missing_around()
         has_session = task.is_async or not is_async

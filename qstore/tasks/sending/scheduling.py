@@ -318,7 +318,8 @@ class Scheduler(DefaultSender[P]):
         if self.group is not None:
             group = record.group or group
             with suppress(InvalidInput):  # the call is sent all the same: a worker with other code may read it
-                group, _ = task.encode(task.parameters.decode(fields.get("data"), fields.get("data_types")))
+                stored = fields.get("data"), fields.get("data_types"), fields.get("data_details")
+                group, _ = task.encode(task.parameters.decode(*stored))
         options = {"queue": task.queue, "group": group, "message": fields, "expires": task.expires}
         updated = record.model_copy(update=options)
         self._check_tick(updated)

@@ -97,7 +97,7 @@ def sent(tasks: Catalog, bind: CallerTransaction) -> list[SentCall]:
         task = tasks.lookup(call.task)
         if task is not None:
             with suppress(InvalidInput):
-                arguments = task.parameters.decode(call.arguments, call.argument_types)
+                arguments = task.parameters.decode(call.arguments, call.argument_types, call.argument_details)
         calls.append(SentCall(task.name if task else call.task, queue, arguments))
     return calls
 
