@@ -212,6 +212,7 @@ def test_a_server_is_used_by_its_url_and_the_password_is_never_printed(tmp_path:
         (("receive", "store", "-n", "0"), "max_messages"),
         (("publish", "store", "g", "no json"), "the store does not exist"),
         (("ack", "store", "1:other"), "receipt handle"),
+        (("ack", "store", "1"), "expected a receipt handle of the form ID:TOKEN, found '1'"),
         (("kv", "get", "foreign.sqlite", "k"), "foreign.sqlite"),
         (("kv", "put", "text", "k", "v", "--create"), "text"),
         (("purge", "absent", "--yes"), "the store does not exist"),
