@@ -8,6 +8,7 @@ import pytest
 
 from qstore import InvalidType, StaleLease, StaleReceipt
 from tests.contract.contents import unchanged
+from tests.contract.strictness import stale_if_joined
 from tests.support.backends import Backend, ManualClock
 from tests.support.events import claim, drained, event, received_twice
 
@@ -22,12 +23,12 @@ def test_ack_many_acks_all_leases_and_nothing_else(backend: Backend) -> None:
     assert backend.sql("transport", "SELECT * FROM {groups}") == []
 
 
-def test_ack_many_ignores_missing_messages(backend: Backend) -> None:
+def test_ack_many_without_strict_ignores_missing_messages(backend: Backend) -> None:
     transport = backend.transport()
     transport.publish_many([("a", event("a")), ("b", event("b"))])
     gone, there = claim(transport), claim(transport)
     transport.ack(gone)
-    transport.ack_many([gone, there, there])
+    transport.ack_many([gone, there, there], strict=False)
     transport.ack_many([])
     assert backend.sql("transport", "SELECT * FROM {messages}") == []
 
@@ -55,7 +56,8 @@ def test_ack_many_with_a_lease_from_before_its_extension_acks_none(backend: Back
         with unchanged(backend, "transport"), pytest.raises(StaleLease):
             transport.ack_many(leases)
     transport.ack_many([new, other, new])
-    transport.ack_many([new, old])  # the message is gone
+    with stale_if_joined(backend):
+        transport.ack_many([new, old])  # the message is gone
 
 
 def test_ack_many_acks_messages_that_were_claimed_together_or_none(backend: Backend, clock: ManualClock) -> None:
@@ -68,7 +70,7 @@ def test_ack_many_acks_messages_that_were_claimed_together_or_none(backend: Back
         transport.ack_many(leases)
     assert refused.value.seq == again.seq
     transport.ack(again)
-    transport.ack_many(leases)
+    transport.ack_many(leases, strict=False)
     assert drained(transport) == []
 
 
@@ -77,7 +79,7 @@ def test_ack_many_acks_all_receipts_and_nothing_else(backend: Backend) -> None:
     queue.send_many(["a", "b", "c", "d"])
     received = [message.receipt_handle for message in queue.receive(3)]
     queue.ack(received[1])
-    queue.ack_many(iter([*received, "1", "7:nobody's"]))
+    queue.ack_many(iter([*received, "1", "7:nobody's"]), strict=False)
     queue.ack_many([])
     assert backend.sql("localqueue", "SELECT payload_data FROM {messages}") == [("d",)]
 
@@ -103,7 +105,8 @@ def test_ack_many_with_an_earlier_receipt_of_the_same_message_acks_none(backend:
         with unchanged(backend, "localqueue"), pytest.raises(StaleReceipt):
             queue.ack_many(messages)
     queue.ack_many([new, new])
-    queue.ack_many([new, old])  # the message is gone
+    with stale_if_joined(backend):
+        queue.ack_many([new, old])  # the message is gone
 
 
 def test_ack_many_refuses_a_single_lease_or_receipt(backend: Backend) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from qstore import InvalidInput, StaleReceipt
+from tests.contract.strictness import stale_if_joined
 from tests.support.backends import Backend, ManualClock
 from tests.support.events import received_twice
 
@@ -135,8 +136,10 @@ def test_dead_letter_is_refused_with_an_outdated_receipt(backend: Backend) -> No
     assert backend.sql("localqueue", ROWS) == []
     queue.dead_letter(second)
     for message in (second, first, "no receipt"):
-        queue.dead_letter(message)  # the message has left the queue, so nothing happens
-        queue.ack(message)
+        with stale_if_joined(backend):
+            queue.dead_letter(message)  # the message has left the queue, so nothing changes
+        with stale_if_joined(backend):
+            queue.ack(message)
     assert len(backend.sql("localqueue", ROWS)) == 1
     queue.redrive()
     for method in (queue.ack, queue.dead_letter):

@@ -102,7 +102,7 @@ def test_side_table_forgets_messages_that_were_acked_after_a_nack(file_backend: 
         queue.send("text")
         message = received(queue)
         queue.nack(message)
-        queue.ack(message)
+        queue.ack(message, strict=False)
     assert file_backend.sql("localqueue", "SELECT count(*) <= 2 FROM {given_back}") == [(1,)]
     queue.purge()
     assert file_backend.sql("localqueue", "SELECT * FROM {given_back}") == []

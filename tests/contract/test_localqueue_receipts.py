@@ -6,6 +6,7 @@ import pytest
 
 from qstore import LocalQueueRepository, ReceivedMessage, StaleReceipt
 from tests.contract.contents import unchanged
+from tests.contract.strictness import stale_if_joined
 from tests.support.backends import Backend, ManualClock, every_backend
 
 settle_each = pytest.mark.parametrize("settle", ["ack", "nack"])
@@ -38,13 +39,13 @@ def test_nack_makes_the_message_due_at_once_and_keeps_attempt_and_receipt(backen
     assert again.receipt_handle != message.receipt_handle
 
 
-def test_an_ack_after_a_nack_with_the_same_receipt_succeeds(backend: Backend) -> None:
+def test_an_ack_without_strict_succeeds_after_a_nack_with_the_same_receipt(backend: Backend) -> None:
     queue = backend.localqueue()
     queue.send("a")
     handle = _receive(queue).receipt_handle
     queue.nack(handle)
     queue.nack(handle)
-    queue.ack(handle)
+    queue.ack(handle, strict=False)
     assert backend.sql("localqueue", "SELECT * FROM {messages}") == []
 
 
@@ -79,7 +80,7 @@ def test_a_receipt_is_valid_after_its_timeout_until_the_message_is_delivered_aga
 
 @settle_each
 @pytest.mark.parametrize("gone", ["acked", "purged"])
-def test_ack_and_nack_ignore_a_missing_message(backend: Backend, settle: str, gone: str) -> None:
+def test_ack_and_nack_of_a_missing_message_change_nothing(backend: Backend, settle: str, gone: str) -> None:
     queue = backend.localqueue()
     queue.send("a")
     message = _receive(queue)
@@ -88,7 +89,7 @@ def test_ack_and_nack_ignore_a_missing_message(backend: Backend, settle: str, go
     else:
         queue.purge()
     queue.send("b")
-    with unchanged(backend, "localqueue"):
+    with unchanged(backend, "localqueue"), stale_if_joined(backend):
         getattr(queue, settle)(message.receipt_handle)
 
 
@@ -120,23 +121,23 @@ MALFORMED = [
 
 
 @settle_each
-def test_ack_and_nack_ignore_a_malformed_handle(checking_backend: Backend, settle: str) -> None:
+def test_ack_and_nack_of_a_malformed_handle_change_nothing(checking_backend: Backend, settle: str) -> None:
     queue = checking_backend.localqueue()
     queue.send("a")
     id, _, uuid = _receive(queue).receipt_handle.partition(":")
     assert id == "1"
     for form in MALFORMED:
-        with unchanged(checking_backend, "localqueue"):
+        with unchanged(checking_backend, "localqueue"), stale_if_joined(checking_backend):
             getattr(queue, settle)(form.format(id=id, uuid=uuid))
 
 
 @settle_each
-def test_ack_and_nack_ignore_a_handle_of_a_message_that_never_existed(backend: Backend, settle: str) -> None:
+def test_ack_and_nack_of_a_message_that_never_existed_change_nothing(backend: Backend, settle: str) -> None:
     queue = backend.localqueue()
     queue.send("a")
     uuid = _receive(queue).receipt_handle.partition(":")[2]
     for id in (0, 2, 999, 2**63 - 1):
-        with unchanged(backend, "localqueue"):
+        with unchanged(backend, "localqueue"), stale_if_joined(backend):
             getattr(queue, settle)(f"{id}:{uuid}")
 
 

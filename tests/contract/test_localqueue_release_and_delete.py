@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from qstore import InvalidInput, StaleReceipt
+from tests.contract.strictness import stale_if_joined
 from tests.support.backends import Backend
 
 
@@ -21,12 +22,12 @@ def test_release_makes_a_hidden_message_available_at_once(backend: Backend) -> N
         queue.ack(message)
 
 
-def test_worker_can_ack_a_released_message_until_it_is_delivered_again(backend: Backend) -> None:
+def test_ack_without_strict_removes_a_released_message_until_it_is_delivered_again(backend: Backend) -> None:
     queue = backend.localqueue()
     id = queue.send("text")
     [message] = queue.receive(visibility_timeout=3600)
     assert queue.release(id)
-    queue.ack(message)
+    queue.ack(message, strict=False)
     assert queue.receive() == []
 
 
@@ -36,7 +37,8 @@ def test_delete_removes_a_message_whichever_worker_has_it(backend: Backend) -> N
     [message] = queue.receive(visibility_timeout=3600)
     assert queue.delete(ids[0])
     assert queue.delete(ids[1])
-    queue.ack(message)
+    with stale_if_joined(backend):
+        queue.ack(message)
     assert [each.payload for each in queue.receive(10)] == ["stays"]
 
 

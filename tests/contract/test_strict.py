@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from functools import partial
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ from sqlalchemy import Engine, event
 from sqlalchemy.orm import Session
 
 from qstore import InvalidInput, LocalQueueRepository, StaleLease, StaleReceipt
+from tests.contract.strictness import stale_if_joined
 from tests.support.backends import MOUNTED, Backend, ManualClock
 from tests.support.hosts import Host
 
@@ -41,7 +43,6 @@ def test_strict_ack_of_a_message_that_is_gone_raises(backend: Backend, clock: Ma
     first, second, third = (take(queue, store) for _ in range(3))
     clock.advance(60)  # a late ack is valid
     queue.ack(first, strict=True)
-    queue.ack(first)
     with pytest.raises(STALE) as one:
         queue.ack(first, strict=True)
     with pytest.raises(STALE) as many:
@@ -51,6 +52,23 @@ def test_strict_ack_of_a_message_that_is_gone_raises(backend: Backend, clock: Ma
     queue.ack_many([second, third, second], strict=True)
     queue.ack_many([], strict=True)
     assert take(queue, store) is None
+
+
+@both_queues
+@pytest.mark.parametrize("method", ["ack", "ack_many", "nack", "dead_letter"])
+def test_the_bind_decides_about_strict_unless_it_is_passed(
+    backend: Backend, clock: ManualClock, store: str, method: str
+) -> None:
+    queue = filled(backend, store, clock)
+    message = take(queue, store)
+    queue.ack(message)
+    settle = partial(getattr(queue, method), [message] if method == "ack_many" else message)
+    with stale_if_joined(backend):
+        settle()
+    settle(strict=False)
+    with pytest.raises(STALE) as raised:
+        settle(strict=True)
+    assert raised.value.is_gone
 
 
 @both_queues

@@ -8,6 +8,7 @@ import pytest
 
 from qstore import InvalidInput, StaleLease
 from tests.contract.contents import unchanged
+from tests.contract.strictness import stale_if_joined
 from tests.support.backends import Backend, ManualClock
 from tests.support.events import claim, drained, event
 
@@ -178,7 +179,8 @@ def test_dead_letter_of_a_missing_message_does_nothing(backend: Backend) -> None
     transport.publish("g", event("a"))
     lease = claim(transport)
     transport.ack(lease)
-    transport.dead_letter(lease)
+    with stale_if_joined(backend):
+        transport.dead_letter(lease)
     assert backend.sql("transport", LETTERS) == []
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from qstore import Lease, StaleLease, TransportRepository
 from tests.contract.contents import unchanged
+from tests.contract.strictness import stale_if_joined
 from tests.support.backends import Backend, ManualClock, every_backend
 from tests.support.events import claim, drained, event
 
@@ -183,7 +184,7 @@ def test_an_expired_lease_is_valid_until_another_worker_claims_the_message(
 
 @pytest.mark.parametrize("settle", [SETTLE["ack"], SETTLE["nack"], SETTLE["park"]], ids=["ack", "nack", "park"])
 @pytest.mark.parametrize("deleted", [False, True], ids=["acked", "deleted by another hand"])
-def test_ack_and_nack_ignore_a_missing_message(backend: Backend, settle: Settle, deleted: bool) -> None:
+def test_ack_and_nack_of_a_missing_message_change_nothing(backend: Backend, settle: Settle, deleted: bool) -> None:
     transport = backend.transport()
     transport.publish_many([("g", event("a")), ("g", event("b"))])
     lease = claim(transport)
@@ -191,7 +192,7 @@ def test_ack_and_nack_ignore_a_missing_message(backend: Backend, settle: Settle,
         backend.by_hand("transport", "DELETE FROM {messages} WHERE seq = ?", lease.seq)
     else:
         transport.ack(lease)
-    with unchanged(backend, "transport"):
+    with unchanged(backend, "transport"), stale_if_joined(backend):
         settle(transport, lease)
 
 
@@ -201,7 +202,8 @@ def test_a_second_ack_keeps_a_group_with_new_messages(backend: Backend) -> None:
     lease = claim(transport)
     transport.ack(lease)
     transport.publish("g", event("b"), priority=2)
-    transport.ack(lease)
+    with stale_if_joined(backend):
+        transport.ack(lease)
     assert drained(transport, floor=2) == ["b"]
 
 

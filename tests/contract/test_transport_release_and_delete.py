@@ -6,6 +6,7 @@ import pytest
 
 from qstore import StaleLease
 from tests.contract.contents import unchanged
+from tests.contract.strictness import stale_if_joined
 from tests.support.backends import Backend, ManualClock
 from tests.support.events import claim, drained, event
 
@@ -51,7 +52,8 @@ def test_delete_removes_a_message_in_any_state(backend: Backend) -> None:
     assert transport.delete(seqs[2])
     assert transport.claim("w") is None
     assert transport.delete(held.seq)
-    transport.ack(held)
+    with stale_if_joined(backend):
+        transport.ack(held)
     assert drained(transport) == ["b", "d"]
     assert backend.sql("transport", "SELECT * FROM {groups}") == []
 

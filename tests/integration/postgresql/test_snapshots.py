@@ -83,7 +83,7 @@ def contents(engine: Engine) -> list[tuple[Any, ...]]:
 
 @SETTLING
 @pytest.mark.parametrize("again", [False, True], ids=["drained", "there again"])
-def test_a_message_that_was_deleted_before_the_snapshot_is_ignored(
+def test_a_message_that_was_deleted_before_the_snapshot_is_stale(
     engine: Engine, host: Engine, settling: str, *, again: bool
 ) -> None:
     transport(engine).publish("g", "e")
@@ -93,10 +93,7 @@ def test_a_message_that_was_deleted_before_the_snapshot_is_ignored(
         transport(engine).publish("g", "another")
     before = contents(engine)
     with snapshot(host) as session:
-        if settling == "extend":
-            with pytest.raises(StaleLease):
-                settle(settling, session, lease)
-        else:
+        with pytest.raises(StaleLease):
             settle(settling, session, lease)
         session.commit()
     assert contents(engine) == before
@@ -141,7 +138,7 @@ def test_a_change_since_the_snapshot_raises_store_busy_and_the_application_can_r
         session.rollback()
         assert contents(engine) == before
         good = since in ("claimed", "published and claimed")
-        if good or (since == "acked" and settling != "extend"):
+        if good:
             settle(settling, session, lease)
         else:
             with pytest.raises(StaleLease):
@@ -156,11 +153,8 @@ def test_a_message_can_be_claimed_and_acked_in_the_same_transaction(host: Engine
         transport(session).publish("g", "e")
         lease = claimed(session)
         settle(settling, session, lease)
-        if settling == "ack":
-            settle(settling, session, lease)  # the second ack finds no message
-        else:
-            with pytest.raises(StaleLease):
-                settle("ack", session, lease)
+        with pytest.raises(StaleLease):
+            settle("ack", session, lease)
         session.commit()
     left = contents(host)
     assert len(left) == (1 if settling == "ack" else 2)  # a group without messages keeps its row for a while
@@ -178,9 +172,9 @@ def test_receipts_behave_like_leases_with_an_old_snapshot(engine: Engine, host: 
     second = received(engine)
     before = contents(engine)
     with snapshot(host) as session:
-        settled(session, gone)
-        with pytest.raises(StaleReceipt):
-            settled(session, first)
+        for handle in (gone, first):
+            with pytest.raises(StaleReceipt):
+                settled(session, handle)
         assert contents(session.get_bind()) == before  # type: ignore[arg-type]  # it is an Engine
         late = received(engine)
         queue(engine).send("sent later")
