@@ -91,7 +91,8 @@ class FormatError(QstoreError):
 class StoreBusy(QstoreError):
     """The write lock was not free in time, or there was a conflict. Nothing was changed: repeat the operation.
 
-    If the operation is part of your own transaction, roll back and repeat the whole transaction.
+    If the operation is part of your own transaction, roll back and repeat the whole transaction. Your commit also
+    raises this error if the database has ended the transaction during an operation.
     """
 
 

@@ -8,6 +8,7 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Dialect, text
 
+from qstore.backends.database.error_kinds import MYSQL_CONFLICTS, MYSQL_LOCK_TIMEOUT, mysql_code
 from qstore.backends.database.errors import display_name
 from qstore.errors import BackendUnsupported
 from qstore.formats import table_names
@@ -54,6 +55,12 @@ def server_of(connection: Connection) -> Server:
     if connection.dialect not in _servers:
         _servers[connection.dialect] = _inspect(connection)
     return _servers[connection.dialect]
+
+
+def rolls_back(error: BaseException, connection: Connection) -> bool:
+    """Whether the server rolls back the whole transaction after this error, and not only the statement."""
+    code = mysql_code(error)
+    return code in MYSQL_CONFLICTS or (code == MYSQL_LOCK_TIMEOUT and server_of(connection).rolls_back_on_timeout)
 
 
 def known_server(dialect: Dialect) -> Server | None:
