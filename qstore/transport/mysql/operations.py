@@ -26,6 +26,7 @@ from qstore.queues.mysql_locks import locked_among
 from qstore.queues.peeking import Ranges
 from qstore.queues.records import QueuedMessage
 from qstore.queues.states import PARKED
+from qstore.transport import own_messages
 from qstore.transport.interface import gone_error, overtaken_error, stale_error
 from qstore.transport.mysql import groups, statements
 from qstore.transport.mysql.groups import Group
@@ -47,6 +48,7 @@ def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:
     new_groups = groups.lock_for_publishing(tx, [(group, priority)])
     seq = tx.insert(statements.PUBLISH, group_id=group, event=event)
     groups.add(tx, new_groups, [(group, seq)])
+    own_messages.remember(tx, [(seq, group_id)])
     return seq
 
 
@@ -57,6 +59,7 @@ def publish_many(tx: Transaction, messages: Sequence[tuple[str, str, int]]) -> l
     new_groups = groups.lock_for_publishing(tx, [(group_id.encode(), priority) for group_id, _, priority in messages])
     seqs = on_mysql(tx).insert_many(statements.PUBLISH_MANY, rows)
     groups.add(tx, new_groups, [(group, seq) for (group, _), seq in zip(rows, seqs, strict=True)])
+    own_messages.remember(tx, zip(seqs, (group_id for group_id, _, _ in messages), strict=True))
     return seqs
 
 
@@ -115,8 +118,7 @@ def _lease_first_messages(
     tx: Transaction, locked: dict[bytes, Group], worker_id: str, visibility: float, adapter: TypeAdapter[EventT]
 ) -> list[Lease[EventT]]:
     """Lease the first message of each group. This skips a group whose first message in a snapshot is gone."""
-    seqs = [seq for (seq,) in tx.rows(statements.FIRST_MESSAGES, keys=listed(locked)) if seq is not None]
-    rows = tx.rows(statements.TRY_MESSAGES, keys=listed(seqs))
+    rows = tx.rows(statements.TRY_MESSAGES, keys=listed(_first_messages(tx, locked)))
     if not rows:
         return []
     now = rows[0][-1]
@@ -131,6 +133,19 @@ def _lease_first_messages(
         leases.append(Lease(seq, name, worker_id, now + visibility, ended + 1, has_expired, event.encode(), adapter))
     _hold(tx, [lease.seq for lease in leases], worker_id, now + visibility, claimed_at=now)
     return leases
+
+
+def _first_messages(tx: Transaction, locked: dict[bytes, Group]) -> list[int]:
+    """Return the first seq of each group. Before a message of this transaction, the snapshot can hide others."""
+    own_groups = own_messages.groups_by_seq(tx)
+    seqs = []
+    for (seq,) in tx.rows(statements.FIRST_MESSAGES, keys=listed(locked)):
+        if seq in own_groups:
+            group_id = own_groups[seq].encode(errors="surrogateescape")
+            seqs += [first for (first,) in tx.rows(statements.LOCK_FIRST_MESSAGE, group_id=group_id)]
+        elif seq is not None:
+            seqs.append(seq)
+    return seqs
 
 
 def count_available(tx: Transaction, at_most: int, min_priority: int) -> Available:
@@ -259,6 +274,7 @@ def redrive(tx: Transaction, seqs: Sequence[int] | None) -> int:
         new_groups = groups.lock_for_publishing(tx, [(group_id, priority) for _, group_id, priority in letters])
         tx.change(statements.REDRIVE, keys=listed(locked))
         groups.add(tx, new_groups, [(group_id, seq) for seq, group_id, _ in letters])
+        own_messages.remember(tx, [(seq, group_id.decode(errors="surrogateescape")) for seq, group_id, _ in letters])
         count += shared.delete_locked_letters(tx, "seq", locked)
     return count
 
@@ -304,6 +320,7 @@ def rewrite(tx: Transaction, seq: int, event: str) -> bool:
     if tx.row(statements.LOCK_UNCLAIMED, seq=seq) is None:
         return False
     tx.change(statements.REWRITE, seq=seq, event=event)
+    own_messages.remember(tx, [(seq, group.id.decode(errors="surrogateescape"))])  # the snapshot now shows it
     return True
 
 

@@ -88,6 +88,12 @@ TRY_FREE_GROUPS = Statement(f"""
 
 FIRST_MESSAGES = Statement(f"SELECT {_FIRST} FROM {_GROUPS}")
 
+LOCK_FIRST_MESSAGE = Statement("""
+    SELECT seq FROM {messages} FORCE INDEX ({idx_messages_next}) WHERE group_id = :group_id
+     ORDER BY group_id, seq LIMIT 1 FOR UPDATE
+""")
+"""Unlike `FIRST_MESSAGES`, this finds a message that is newer than a snapshot. It locks the gap before the message."""
+
 TRY_MESSAGES = Statement(f"""
     SELECT m.seq, m.group_id, event, locked_by, {NOW} FROM {_MESSAGES} {for_update("m")} SKIP LOCKED
 """)

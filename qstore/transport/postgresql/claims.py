@@ -37,15 +37,16 @@ def _lock_due(min_priority: str) -> str:
            AND d.priority >= {min_priority} FOR NO KEY UPDATE SKIP LOCKED) AS g"""
 
 
-def _next_groups(max_groups: int, min_priority: int, skip_locked_due: bool) -> str:
+def _next_groups(max_groups: int, min_priority: int, skip_locked_due: bool, skip_seqs: bool) -> str:
     """Return the query that locks the next free groups and their first messages. Its result can be out of date.
 
     A transaction can have locked a message without its group, before the message became the first one. Such a group is
     skipped, as is one with a pinned lease. A group that has changed since the snapshot stays in the result, so that the
     claim is repeated.
     """
+    skipped = "WHEN f.seq = ANY (CAST(:skipped AS bigint[])) THEN NULL " if skip_seqs else ""
     return f"""SELECT * FROM ({_free_groups(min_priority, skip_locked_due)}) AS f
-       WHERE CASE WHEN (SELECT 1 FROM {{groups}} WHERE ctid = f.row) IS NULL THEN 1
+       WHERE CASE {skipped}WHEN (SELECT 1 FROM {{groups}} WHERE ctid = f.row) IS NULL THEN 1
              WHEN {has_worker("f.locked_by")} AND {has_pin("f.seq")} THEN NULL
              ELSE (SELECT 1 FROM {{messages}} WHERE seq = f.seq FOR NO KEY UPDATE SKIP LOCKED) END IS NOT NULL
        LIMIT {max_groups}"""
@@ -74,7 +75,9 @@ def _free_groups(min_priority: int, skip_locked_due: bool) -> str:
 
 
 @cache
-def claim_statement(max_groups: int, min_priority: int, *, skip_locked_due: bool = False) -> Statement:
+def claim_statement(
+    max_groups: int, min_priority: int, *, skip_locked_due: bool = False, skip_seqs: bool = False
+) -> Statement:
     """Return the statement that claims messages.
 
     Its result has a row for each message, or one row without a message. `is_outdated`: a free group was found, but it
@@ -89,6 +92,8 @@ def claim_statement(max_groups: int, min_priority: int, *, skip_locked_due: bool
     `skip_locked_due`: also claim if `is_due`, provided that other transactions have locked all these groups. This is
     not the default: the test locks a row if there is a free one, and then the statement has to wait for the disk.
 
+    `skip_seqs`: skip the groups whose first message is in `:skipped`.
+
     `max_groups` is part of the text: for a parameter in LIMIT, the planner expects a tenth of all rows.
     """
     few = ""
@@ -102,7 +107,7 @@ def claim_statement(max_groups: int, min_priority: int, *, skip_locked_due: bool
     return Statement(f"""
     WITH t AS MATERIALIZED (SELECT {SERVER_NOW} AS now),
     due AS MATERIALIZED (({_DELAY_IS_OVER} LIMIT 1) UNION ALL ({_IN_FUTURE} LIMIT 1)),
-    c AS MATERIALIZED ({_next_groups(max_groups, min_priority, skip_locked_due)}),
+    c AS MATERIALIZED ({_next_groups(max_groups, min_priority, skip_locked_due, skip_seqs)}),
     g AS (
       UPDATE {{groups}} AS g SET last_claimed_at = t.now, head = c.seq, holder = CAST(:worker_id AS text),
              until = t.now + CAST(:visibility AS double precision),
@@ -123,6 +128,15 @@ def claim_statement(max_groups: int, min_priority: int, *, skip_locked_due: bool
 
 CLAIMS = [claim_statement(1, min_priority) for min_priority in range(5)]
 """The statements that claim one message, by `min_priority`."""
+
+# Among groups to which the transaction has added messages, those in which its snapshot can hide an earlier message. No
+# statement can read that message. A group has none if the transaction has created it. `age` counts from the id of the
+# transaction, so it is 0 for its own rows, and negative for those of its savepoints.
+MAY_HIDE_MESSAGES = Statement("""
+    SELECT i.group_id FROM unnest(CAST(:group_ids AS text[])) AS i (group_id)
+     WHERE current_setting('transaction_isolation') IN ('repeatable read', 'serializable')
+       AND (SELECT 1 FROM {group_ids} WHERE group_id = i.group_id AND age(xmin) <= 0) IS NULL
+""")
 
 # Makes groups available whose delay is over. Waits for another worker that does the same. If a last_claimed_at is in
 # the future, because a clock was ahead, it is set to the current time. Otherwise the group would wait until then.

@@ -37,6 +37,7 @@ from qstore.queues.locks import RowLocked
 from qstore.queues.peeking import Ranges, read_on_server
 from qstore.queues.records import QueuedMessage
 from qstore.queues.states import PARKED
+from qstore.transport import own_messages
 from qstore.transport.interface import gone_error
 from qstore.transport.postgresql import claims, dead_letters, statements
 from qstore.transport.postgresql.leases import HOLDERS, check_message_is_gone, find_leased
@@ -70,7 +71,9 @@ LOCK_MESSAGE = Statement(f"""
 def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:
     """Add a message, and create its group if necessary. Returns the seq."""
     binds = {"group_id": group_id, "event": event, "priority": priority}
-    return _publish(tx, statements.PUBLISH, binds, {"group_ids": [group_id], "priorities": [priority]})[0]
+    [seq] = _publish(tx, statements.PUBLISH, binds, {"group_ids": [group_id], "priorities": [priority]})
+    own_messages.remember(tx, [(seq, group_id)])
+    return seq
 
 
 def publish_many(tx: Transaction, messages: Sequence[tuple[str, str, int]]) -> list[int]:
@@ -79,7 +82,9 @@ def publish_many(tx: Transaction, messages: Sequence[tuple[str, str, int]]) -> l
         return []
     groups = _groups([(group_id, priority) for group_id, _, priority in messages])
     binds = {"message_groups": [each[0] for each in messages], "events": [each[1] for each in messages]}
-    return _publish(tx, statements.PUBLISH_MANY, groups | binds, groups)
+    seqs = _publish(tx, statements.PUBLISH_MANY, groups | binds, groups)
+    own_messages.remember(tx, zip(seqs, binds["message_groups"], strict=True))
+    return seqs
 
 
 def claim(
@@ -97,10 +102,17 @@ def claim_many(
     is_one = max_groups == 1
     statement = claims.CLAIMS[min_priority] if is_one else claims.claim_statement(max_groups, min_priority)
     binds = {"worker_id": worker_id, "visibility": visibility, "anyway": False}
+    skipped = _seqs_that_could_overtake(tx)
+    if skipped:
+        statement = claims.claim_statement(max_groups, min_priority, skip_seqs=True)
+        binds["skipped"] = skipped
     has_made_available = False
     for _ in range(MAX_REPEATS):
         if tx.context.locked_due and not binds["anyway"]:
-            rows = tx.rows(claims.claim_statement(max_groups, min_priority, skip_locked_due=True), **binds)
+            despite_due = claims.claim_statement(
+                max_groups, min_priority, skip_locked_due=True, skip_seqs=bool(skipped)
+            )
+            rows = tx.rows(despite_due, **binds)
         else:
             rows = tx.rows(statement, **binds)
         *_, is_outdated, is_due = rows[0]
@@ -123,6 +135,16 @@ def claim_many(
             break
     tidy_sometimes(tx, 0.2)
     return []
+
+
+def _seqs_that_could_overtake(tx: Transaction) -> list[int]:
+    """Return the messages of the caller's transaction before which its snapshot can hide an earlier message."""
+    group_ids = set(own_messages.groups_by_seq(tx).values())
+    if not group_ids:
+        return []
+    rows = tx.rows(claims.MAY_HIDE_MESSAGES, group_ids=list(group_ids))
+    own_messages.keep_only(tx, {group_id for (group_id,) in rows})  # the next claim need not ask about the others
+    return list(own_messages.groups_by_seq(tx))
 
 
 def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
@@ -262,6 +284,7 @@ def redrive(tx: Transaction, seqs: Sequence[int] | None) -> int:
             tx.rows(statements.LOCK_GROUPS, **groups)
         tx.change(statements.SET_PRIORITIES, **groups)
         [(count,)] = tx.rows(dead_letters.REDRIVE, **chosen([seq for seq, _, _ in found]))
+    own_messages.remember(tx, [(seq, group_id) for seq, group_id, _ in found])
     return int(count)
 
 
