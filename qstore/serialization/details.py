@@ -13,7 +13,7 @@ JSON in the shape of the value, which `docs/stored-calls.md` describes. A part w
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 from operator import is_
 from types import NoneType
@@ -112,14 +112,14 @@ class _Search:
         if _SCALARS.issuperset(map(type, collection.values() if isinstance(collection, dict) else collection)):
             return []
         pairs: dict[str, list[Any]] = {}
-        for place, item in places_in(collection):
+        for place, item in _places_in(collection):
             if type(item) not in _SCALARS and (found := self.details(item)):
                 places, _ = pairs.setdefault(repr(found), [[], found])
                 places.append(place)
         return [[None if len(places) == len(collection) > 1 else places, found] for places, found in pairs.values()]
 
 
-def places_in(collection: Any) -> Iterator[tuple[str | int, Any]]:
+def _places_in(collection: Any) -> Iterator[tuple[str | int, Any]]:
     """Yield the place of each item of a collection, and the item."""
     if isinstance(collection, dict):
         for position, (key, item) in enumerate(collection.items()):
@@ -132,13 +132,19 @@ def _items(collection: Any) -> list[Any]:
     if isinstance(collection, dict):
         return list(collection.values())
     if isinstance(collection, (set, frozenset)):
-        return in_order_of_json(collection)
+        # The order of a set differs between processes.
+        return sorted(collection, key=lambda member: to_json(member, by_alias=False, fallback=str))
     return list(collection)
 
 
-def in_order_of_json(members: Iterable[Any]) -> list[Any]:
-    """Sort the members of a set, whose own order differs between processes."""
-    return sorted(members, key=lambda member: to_json(member, by_alias=False, fallback=str))
+def details_by_item(details: Details, data: list[Any] | dict[str, Any]) -> list[Details]:
+    """Return the details of each item of a collection, in the order of its JSON value `data`."""
+    found = [None] * len(data)
+    for places, of_items in details if isinstance(details, list) else ():
+        if places != KEYS:
+            for position in range(len(data)) if places is None else _positions(places, data):
+                found[position] = of_items
+    return found
 
 
 def restore_details(value: T, details: Details) -> T:
