@@ -10,11 +10,11 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel, Field, SecretStr
+from pydantic import BaseModel, Field, SecretStr, validate_call
 
 import qstore
 from qstore import InvalidInput
-from tests.support.application import BOTH_KINDS, Application, Note, new_base, no_statements
+from tests.support.application import BOTH_KINDS, Application, Note, new_base, no_statements, only_sqlite
 from tests.tasks.defining import task_of
 
 pytestmark = pytest.mark.slow
@@ -216,3 +216,24 @@ def test_the_error_of_an_argument_names_only_the_first_problems(app: Application
     with pytest.raises(InvalidInput, match="and 995 more") as raised:
         task.send(app.engine, ["wrong"] * 1000)
     assert str(raised.value.__cause__).startswith("1000 validation errors")
+
+
+@only_sqlite
+def test_a_field_as_a_default_is_refused_with_the_form_to_write(app: Application) -> None:
+    def resize(width: int = Field(default=5)) -> None: ...
+
+    with pytest.raises(InvalidInput, match=r"width: Annotated\[TYPE, Field\(…\)\] = DEFAULT"):
+        app.task()(resize)
+
+
+@only_sqlite
+def test_a_field_as_a_default_works_below_validate_call(app: Application) -> None:
+    @app.task()
+    @validate_call
+    def resize(width: int = Field(default=5)) -> None:
+        app.calls.append(width)
+
+    resize.send(app.engine)
+    app.drain()
+
+    assert app.calls == [5]
