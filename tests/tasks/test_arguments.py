@@ -237,3 +237,24 @@ def test_a_field_as_a_default_works_below_validate_call(app: Application) -> Non
     app.drain()
 
     assert app.calls == [5]
+
+
+@only_sqlite
+def test_a_call_in_an_ordered_queue_can_have_16_mib(app: Application) -> None:
+    task = task_of(app, str, queue="orders")
+    task.send(app.engine, "a" * 2**20)
+
+    with pytest.raises(qstore.PayloadTooLarge, match="16,777,216"):
+        task.send(app.engine, "a" * 2**24)
+    with app.sessions() as session, pytest.raises(qstore.PayloadTooLarge):
+        task.send_on_commit(session, "a" * 2**24)
+    assert len(app.waiting("orders")) == 1
+
+
+@only_sqlite
+def test_max_payload_allows_a_larger_call_in_an_ordered_queue(app: Application) -> None:
+    app.tasks = qstore.Tasks(new_base(), ordered_queues=["orders"], max_payload=2**25)
+
+    task_of(app, str, queue="orders").send(app.engine, "a" * 2**24)
+
+    assert len(app.waiting("orders")) == 1

@@ -37,6 +37,9 @@ def write(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> li
     if len(messages) == 1 and messages[0].is_plain:
         return [_write_plain(transaction, messages[0])]
     messages = _without_repeated_keys(messages)
+    for message in messages:
+        if message.options.is_ordered:  # a localqueue checks the size itself
+            message.check()
     sent: dict[OutgoingMessage, Sent] = {}
     with_taken_key: list[OutgoingMessage] = []
     stores = {tasks: tasks.call_stores(transaction) for tasks in {message.tasks for message in messages}}
