@@ -24,8 +24,12 @@ def in_sequence(operations: Operations[R]) -> R:
 
 
 async def await_sequence(operations: Operations[R]) -> R:
-    """As `in_sequence`, for a generator that runs at least one operation on an async database."""
-    return await _await_each(operations, next(operations))
+    """As `in_sequence`, on an async database. The result is awaitable even if the generator runs no operation."""
+    try:
+        first = next(operations)
+    except StopIteration as end:
+        return cast(R, end.value)
+    return await _await_each(operations, first)
 
 
 async def _await_each(operations: Operations[R], returned: Awaitable[Any]) -> R:
