@@ -20,7 +20,7 @@ from qstore.contrib.keyspace import Keyspace
 from qstore.contrib.pickles import OUTDATED, note_outdated
 from qstore.errors import InvalidInput, LockLost, StoreBusy, short_repr
 from qstore.localkv import LocalKvRepository, Lock
-from qstore.localkv.arguments import check_ttl
+from qstore.localkv.arguments import DOGPILE_PREFIX, check_ttl
 from qstore.localkv.lock_state import LOCK_PREFIX, let_expire, log
 from qstore.localkv.locks import ValueLock
 
@@ -62,7 +62,7 @@ class QstoreBackend(BytesBackend):
         for name in "pool_size", "max_size":
             if arguments.get(name) is not None:
                 options[name] = _parse_size(name, arguments[name])
-        self._keys = Keyspace(prefix=arguments.get("prefix", "dogpile:"), **options)
+        self._keys = Keyspace(prefix=arguments.get("prefix", DOGPILE_PREFIX), **options)
         self._ttl = arguments.get("ttl") or None  # in the other back ends, 0 also means no expiry
         check_ttl(self._ttl)
         self._has_distributed_lock = arguments.get("distributed_lock", True)

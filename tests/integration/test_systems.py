@@ -108,6 +108,7 @@ def test_alembic_of_an_application_works_in_such_a_path(tmp_path):
     revisions.upgrade(engine)
     revisions.check(engine)
     assert stores.localkv(engine).put("key", b"value")
+    assert stores.localkv(engine).delete("key")
     revisions.downgrade(engine)
     engine.dispose()
 

@@ -101,7 +101,7 @@ def test_an_application_of_the_second_release_gets_a_new_table_from_autogenerate
     as_sql: bool,
 ) -> None:
     revisions = Revisions(tmp_path / "revisions", metadata)
-    first = revisions.write("op.create_qstore('localqueue.v1')", "op.drop_qstore('localqueue.v1')")
+    first = revisions.write("op.create_qstore('localqueue.v1')", "op.drop_qstore('localqueue.v1', drop_data=True)")
     next_release.install()
     revisions.upgrade(empty_engine)
     queue.send("before")

@@ -66,7 +66,7 @@ def test_an_application_generates_and_runs_its_revisions(url: URL, tmp_path: Pat
     assert (entry.value, entry.version is not None) == (b"value", True)
     schema = schema_of(url)
 
-    project.alembic("downgrade", "base")
+    project.alembic("-x", "drop_data=yes", "downgrade", "base")
     assert tables_of(url) == ["alembic_version"]
 
     drop_tables(url)
@@ -91,16 +91,30 @@ def test_the_operations_go_on_after_a_kill(url: URL) -> None:
             assert migrate.check(engine, stores=["localkv"]) == ()
 
 
-def test_a_strict_drop_sees_a_message_that_is_newer_than_its_snapshot(url: URL) -> None:
+def test_a_drop_sees_a_message_that_is_newer_than_its_snapshot(url: URL) -> None:
     engine = engine_on(url)
     migrate.upgrade(engine, stores=["localqueue"])
 
     def drop(op: Any) -> None:
         assert op.get_bind().exec_driver_sql("SELECT id FROM qstore_localqueue_messages").all() == []
         LocalQueueRepository(engine).send("late")
-        op.drop_qstore("localqueue.v1", strict=True)
+        op.drop_qstore("localqueue.v1")
 
     with pytest.raises(InvalidInput, match="has 1 message"):
+        in_revision(drop)(engine)
+
+
+def test_a_drop_sees_a_key_that_is_newer_than_its_snapshot(url: URL) -> None:
+    engine = engine_on(url)
+    migrate.upgrade(engine, stores=["localkv"])
+
+    def drop(op: Any) -> None:
+        assert op.get_bind().exec_driver_sql("SELECT value FROM qstore_localkv_kv").all() == []
+        LocalKvRepository(engine).put("late", b"", ttl=60)
+        LocalKvRepository(engine).cache("prices", int, ttl=60).put("tea", 3)
+        op.drop_qstore("localkv.v1")
+
+    with pytest.raises(InvalidInput, match="has 1 key"):
         in_revision(drop)(engine)
 
 

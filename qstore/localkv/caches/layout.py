@@ -12,6 +12,9 @@ from qstore.errors import InvalidInput, short_repr
 HASHED = "sha256:"
 """Stands between the prefix and the hash of a key."""
 
+ENTRY_PATTERN = f"cache:%:{HASHED}%"
+"""Matches the keys of all entries of `kv.cache` in SQL's LIKE."""
+
 LONGEST_NAME = 200
 
 COMPRESS_FROM = 1024
