@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from functools import lru_cache
 from operator import is_
 from types import NoneType
 from typing import Any, TypeVar
@@ -42,6 +43,9 @@ RESTORE_ERRORS = (ValueError, TypeError, LookupError, AttributeError, OSError)
 _SEPARATOR = b"\n#"
 """Stands between a JSON text and its details. No JSON contains it."""
 
+_LONGEST_REMEMBERED = 1000
+"""The most bytes of details whose parsed form stays in memory."""
+
 _SCALARS = frozenset({str, int, float, bool, NoneType})
 
 _COLLECTIONS = (dict, list, tuple, set, frozenset, deque)
@@ -63,7 +67,16 @@ def read_with_details(stored: bytes, adapter: TypeAdapter[T]) -> T:
     """Return the value that `dump_with_details` has got."""
     json, _, details = stored.partition(_SEPARATOR)
     value = read(json, adapter)
-    return restore_details(value, from_json(details)) if details else value
+    if not details:
+        return value
+    parse = _parse_short if len(details) <= _LONGEST_REMEMBERED else from_json
+    return restore_details(value, parse(details))
+
+
+@lru_cache(maxsize=1000)
+def _parse_short(details: bytes) -> Details:
+    """Parse details. The entries of a cache often have the same ones. Do not change the result."""
+    return from_json(details)
 
 
 def find_details(field: str, value: object) -> Details:
@@ -152,6 +165,9 @@ def restore_details(value: T, details: Details) -> T:
 
     The type can have changed since the details were stored, so those that fit no part are skipped.
     """
+    if isinstance(details, dict) and (kind := record_type(value.__class__)):  # the usual hit of a cache
+        _restore_records([value], kind, details)
+        return value
     restored: T = _restore_each([value], details)[0]
     return restored
 
