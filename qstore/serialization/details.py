@@ -165,7 +165,8 @@ def restore_details(value: T, details: Details) -> T:
 
     The type can have changed since the details were stored, so those that fit no part are skipped.
     """
-    if isinstance(details, dict) and (kind := record_type(value.__class__)):  # the usual hit of a cache
+    cls: type = type(value)
+    if isinstance(details, dict) and (kind := record_type(cls)):  # the usual hit of a cache
         _restore_records([value], kind, details)
         return value
     restored: T = _restore_each([value], details)[0]

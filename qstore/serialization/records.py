@@ -29,6 +29,7 @@ class RecordType(NamedTuple):
 @lru_cache(maxsize=1000)
 def record_type(kind: type) -> RecordType | None:
     """Describe the fields of a class. None if it is neither a model nor a dataclass."""
+    declared: dict[str, Any]
     if issubclass(kind, BaseModel):
         declared = kind.model_fields
         computed = tuple(kind.model_computed_fields)

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 from datetime import date
+from types import GenericAlias
 from typing import Annotated, Any, Generic, TypeVar
 from uuid import UUID, uuid4
 
@@ -117,7 +118,11 @@ T = TypeVar("T")
 
 
 class Outer(BaseModel, Generic[T]):
-    inner: T
+    inner: list[T]
+
+
+class Root(RootModel[list[T]], Generic[T]):
+    pass
 
 
 def without_amount(data):
@@ -143,13 +148,13 @@ def test_a_call_with_an_unknown_field_is_reported_and_left_to_others(app, new_ty
     assert len(app.waiting()) == 1
 
 
-NESTINGS = {
-    "list": (lambda kind: list[kind], list),
-    "set": (lambda kind: frozenset[kind], frozenset),
-    "dict": (lambda kind: dict[str, kind], lambda items: dict(zip("ab", items, strict=True))),
-    "dates": (lambda kind: dict[date, kind], lambda items: {date(2027, 1, item.id): item for item in items}),
-    "root": (lambda kind: RootModel[list[kind]], RootModel[list[Old]]),
-    "field": (lambda kind: Outer[list[kind]], lambda items: Outer[list[Old]](inner=items)),
+NESTINGS: dict[str, tuple[Any, Any]] = {
+    "list": (GenericAlias(list, T), list),
+    "set": (GenericAlias(frozenset, T), frozenset),
+    "dict": (GenericAlias(dict, (str, T)), lambda items: dict(zip("ab", items, strict=True))),
+    "dates": (GenericAlias(dict, (date, T)), lambda items: {date(2027, 1, item.id): item for item in items}),
+    "root": (Root, Root[Old]),
+    "field": (Outer, lambda items: Outer[Old](inner=items)),
 }
 
 
@@ -157,7 +162,7 @@ NESTINGS = {
 def test_a_nested_unknown_field_counts(app, nesting):
     nested, make = NESTINGS[nesting]
 
-    new, [problem] = deploy(app, nested(Old), make([Old(id=2), Old(id=1, amount=None)]), nested(Renamed))
+    new, [problem] = deploy(app, nested[Old], make([Old(id=2), Old(id=1, amount=None)]), nested[Renamed])
 
     assert "amount" in problem
     assert new.calls == []
@@ -167,7 +172,7 @@ def test_a_nested_unknown_field_counts(app, nesting):
 def test_a_field_that_was_left_unset_does_not_count(app, nesting):
     nested, make = NESTINGS[nesting]
 
-    new, problems = deploy(app, nested(Old), make([Old(id=2), Old(id=1)]), nested(Renamed))
+    new, problems = deploy(app, nested[Old], make([Old(id=2), Old(id=1)]), nested[Renamed])
 
     assert problems == []
     assert len(new.calls) == 1
