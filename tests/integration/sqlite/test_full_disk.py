@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Engine
 
-from qstore import Event, LocalKvRepository, LocalQueueRepository, StoreFull, TransportRepository
+from qstore import Event, LocalKvRepository, LocalQueueRepository, StoreBusy, StoreFull, TransportRepository
 from tests.support.situations import (
     ENGINES,
     disposed,
@@ -153,7 +153,12 @@ def test_store_full_says_whether_the_applications_transaction_was_rolled_back(tm
         with pytest.raises(StoreFull) as refused:
             kv.put("large", LARGE.encode() * 100)
         told = "rolled back" in " ".join(getattr(refused.value, "__notes__", []))
-        connection.commit()
+        if told:
+            with pytest.raises(StoreBusy, match="cannot commit"):
+                connection.commit()
+            connection.rollback()
+        else:
+            connection.commit()
         assert kv.get("before") == (None if told else b"1")
 
 
