@@ -119,15 +119,19 @@ def test_call_in_the_applications_transaction_is_a_single_statement(proxy: Proxy
         kv = LocalKvRepository(connection, naming=MOUNTED)
         messages = TransportRepository(connection, event_type=str, naming=MOUNTED)
         messages.publish("g", "e")
+        connection.commit()
         statements.clear()
         kv.put("k", b"v")
         kv.get("k")
-        messages.publish("g", "e")
         lease = messages.claim("w", 60)
         assert lease is not None
         messages.ack(lease)
+        messages.publish("g", "e")
+        assert statements == ["INSERT", "SELECT", "WITH", "WITH", "WITH"]
+        statements.clear()
+        assert messages.claim("w", 60) is not None
+        assert statements == ["SELECT", "WITH"]  # after its own publish, a claim asks whether there is a snapshot
     engine.dispose()
-    assert statements == ["INSERT", "SELECT", "WITH", "WITH", "WITH"]
 
 
 def test_proxy_counts_the_round_trips_of_a_transaction(proxy: Proxy) -> None:
