@@ -173,5 +173,5 @@ def test_an_id_is_never_reused_after_the_queue_was_emptied(backend: Backend, emp
             queue.ack(message.receipt_handle)
     assert queue.send("c") > highest
     for message in received:
-        queue.ack(message.receipt_handle)
+        queue.ack(message.receipt_handle, strict=False)
     assert [message.payload for message in queue.receive(5)] == ["c"]

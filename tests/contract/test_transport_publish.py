@@ -46,7 +46,7 @@ def test_a_seq_is_never_reused_after_another_program_deleted_the_rows(backend: B
     lease = claim(transport)
     backend.by_hand("transport", "DELETE FROM {messages}")
     assert transport.publish("g", event("b")) > first
-    transport.ack(lease)
+    transport.ack(lease, strict=False)
     assert drained(transport) == ["b"]
 
 

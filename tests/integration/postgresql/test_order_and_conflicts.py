@@ -256,7 +256,7 @@ def test_results_and_row_counts_are_the_same_with_every_driver(backend: Backend,
     sent.send_many(["p"] * 5)
     [first, second] = sent.receive(2)
     sent.ack(first.receipt_handle)
-    sent.ack(first.receipt_handle)
+    sent.ack(first.receipt_handle, strict=False)
     sent.nack(second.receipt_handle)
     [again] = sent.receive(1)
     with pytest.raises(StaleReceipt):
@@ -269,7 +269,7 @@ def test_results_and_row_counts_are_the_same_with_every_driver(backend: Backend,
     with pytest.raises(StaleLease):
         messages.ack(lease)
     messages.ack(extended)
-    messages.ack(extended)
+    messages.ack(extended, strict=False)
     with pytest.raises(StaleLease):
         messages.extend(extended, 90)
     assert claimed(messages).event == "2"
@@ -287,7 +287,7 @@ def test_ids_have_64_bits_and_are_never_reused(backend: Backend) -> None:
     assert sent.purge() == 1
     assert messages.publish_many([("g", "e")])[0] > far + 1
     assert sent.send("p") > far + 1
-    messages.ack(lease)
-    sent.ack(message.receipt_handle)
+    messages.ack(lease, strict=False)
+    sent.ack(message.receipt_handle, strict=False)
     assert claimed(messages).seq > far + 1
     assert [each.attempt for each in sent.receive()] == [1]

@@ -83,7 +83,7 @@ def test_a_late_receiver_cannot_ack_a_message_that_was_received_again(backend: B
         assert refused.value.code == "QUEUE_OPERATION_FAILED"
     assert queue.receive() == []
     queue.ack(held.receipt_handle)
-    queue.ack(late.receipt_handle)  # the message does not exist any more, so there is no error
+    queue.ack(late.receipt_handle, strict=False)  # the message does not exist any more, so there is no error
 
 
 def test_the_trap_is_real_with_global_fifo_order_a_flood_blocks_other_groups(tmp_path: Path) -> None:

@@ -108,8 +108,8 @@ def test_an_id_is_never_reused_and_an_old_handle_does_not_match_a_new_message(
     assert len(set(ids)) == 3
     assert ids == sorted(ids)
     for message in old:
-        queue.nack(message.receipt_handle)
-        queue.ack(message.receipt_handle)
+        queue.nack(message.receipt_handle, strict=False)
+        queue.ack(message.receipt_handle, strict=False)
     [left] = queue.receive(9)
     assert (left.id, left.payload, left.attempt) == (ids[-1], "c", 1)
 
@@ -126,8 +126,8 @@ def test_a_seq_is_never_reused_and_an_old_lease_does_not_match_a_new_message(
         assert lease is not None
         leases.append(lease)
         for old in leases[:-1]:
-            transport.nack(old)
-            transport.ack(old)
+            transport.nack(old, strict=False)
+            transport.ack(old, strict=False)
         assert transport.claim("w", 5) is None
         transport.ack(lease)
     assert len(set(seqs)) == 3

@@ -68,7 +68,7 @@ def test_a_value_is_never_run_as_sql(backend: Backend) -> None:
     messages = queue.receive(100)
     assert [message.payload for message in messages] == HOSTILE
     for text in HOSTILE:
-        queue.ack(f"{messages[0].id}0000:{text}")
+        queue.ack(f"{messages[0].id}0000:{text}", strict=False)
     assert backend.sql("localkv", "SELECT * FROM {kv}") == []
     assert len(backend.sql("localqueue", "SELECT * FROM {messages}")) == len(HOSTILE)
 
