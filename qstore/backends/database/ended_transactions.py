@@ -49,10 +49,22 @@ def expect_refusal(connection: Connection) -> None:
     listen(connection, "commit", _refuse_if_ended)  # SQLAlchemy adds the same function only once
 
 
-def _refuse_if_ended(connection: Connection) -> None:
+def has_ended(connection: Connection) -> bool:
+    """Whether the commit would be refused. The driver cannot tell, because it can have begun another transaction."""
+    return _end_of(connection) is not None
+
+
+def _end_of(connection: Connection) -> _End | None:
     root = connection.get_transaction()
     end = None if root is None else _ends.get(root)
     if end is None or connection.invalidated or end.has_recovered(connection):
+        return None
+    return end
+
+
+def _refuse_if_ended(connection: Connection) -> None:
+    end = _end_of(connection)
+    if end is None:
         return
     # After a failed commit, SQLAlchemy's rollback does not reach the driver. An invalidation would end the transaction
     # too, but the connection would lose its settings and its locks.
