@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -14,6 +15,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
+import uvicorn
 from typer.testing import CliRunner
 
 from qstore import InvalidInput
@@ -60,6 +62,39 @@ def test_with_a_password_each_request_needs_it_and_a_known_host(tmp_path: Path) 
             assert (response.status_code, response.www_authenticate.type) == (401, "basic")
         assert call(app, "/", basic("ann:pä:ss") | {"Host": "192.0.2.1:8765"}).status_code == 200
         assert call(app, "/", basic("ann:pä:ss") | {"Host": "other.example"}).status_code == 400
+
+
+def test_each_request_needs_the_token_and_its_address_leaves_a_cookie(tmp_path: Path) -> None:
+    host = {"Host": "127.0.0.1:8765"}
+    with closing(web.application(str(tmp_path), host="127.0.0.1", token="right", allow_changes=True)) as app:
+        for address in ("/", "/static/style.css", "/?token=", "/?token=wrong", "/?token=%C3%A4"):
+            refusal = call(app, address, host)
+            assert refusal.status_code == 403, address
+            assert "Set-Cookie" not in refusal.headers
+        assert call(app, "/", host | {"Cookie": "qstore-token-8765=wrong"}).status_code == 403
+        assert act(app, "pause", "localqueue", SAME_ORIGIN | host).status_code == 403
+
+        opened = call(app, "/queue?token=right&name=localqueue", host)
+        assert opened.location == "./queue?name=localqueue"
+        assert opened.headers["Set-Cookie"] == "qstore-token-8765=right; HttpOnly; SameSite=Lax"
+        browser = host | {"Cookie": "qstore-token-8765=right"}
+        assert call(app, "/workers", browser).status_code == 200
+        assert act(app, "pause", "localqueue", SAME_ORIGIN | browser).status_code == 303
+
+
+@pytest.mark.slow
+def test_without_a_password_it_prints_a_url_with_a_new_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    statuses = []
+
+    def run(server: uvicorn.Server, _: object) -> None:
+        statuses.append(call(server.config.app, "/").status_code)
+
+    monkeypatch.setattr(uvicorn.Server, "run", run)
+    command = ["web", str(tmp_path), "--port", "0"]
+    outputs = [CliRunner().invoke(command_line, command, env={"QSTORE_WEB_PASSWORD": None}).stdout for _ in range(2)]
+    tokens = set(re.findall(r"http://127\.0\.0\.1:\d+/\?token=(\w{48})\n", "".join(outputs)))
+    assert len(tokens) == 2
+    assert statuses == [403, 403]
 
 
 @pytest.mark.slow
