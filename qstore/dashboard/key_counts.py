@@ -112,7 +112,7 @@ class KeyCounts:
     def _count(self, target: Reachable, store: str, prefix: str) -> KeyCount:
         with self._source.open_view(target) as view:
             localkv = localkv_of(view, store, show_payloads=self._show_payloads)
-            prefixes = key_usage.prefixes(localkv, prefix, MOST_ROWS)
+            prefixes = key_usage.shared_prefixes(localkv, prefix, MOST_ROWS)
             total = key_usage.total(localkv, prefix)
             leads_to_topics = HEAD_PREFIX.startswith(prefix) or ENTRY_PREFIX.startswith(prefix)
             topics = key_usage.topics(localkv) if leads_to_topics else []

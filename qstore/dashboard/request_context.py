@@ -53,7 +53,7 @@ class RequestContext:
 
     view: View
     args: Mapping[str, str]
-    """The query, without empty values. Only `exact_reason` and `key` can be empty."""
+    """The query, without empty values. Only `exact_reason` can be empty."""
     can_write: bool
     show_payloads: bool
     checkup: Checkup | None

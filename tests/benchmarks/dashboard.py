@@ -37,7 +37,7 @@ def lines(directory: Path, scale: Scale) -> Iterator[Line]:
 
 def pages(rows: int) -> Iterator[str]:
     """Yield the addresses. A filter is slowest if it matches nothing."""
-    yield from ("", "workers", "schedules", "keys", "keys?prefix=user:5", "key?key=user:5")
+    yield from ("", "workers", "schedules", "keys", "keys?prefix=user:")
     yield from ("failures", "failures?queue=ready", "failures?error=absent", "failures?kind=absent")
     for queue in (*ORDERED, "ready", "delayed"):
         for query in ("", f"&after={rows - 100}", "&kind=absent", "&state=ready", "&state=in+flight", "&state=delayed"):

@@ -146,7 +146,7 @@ def each_page(page: Page, engine: Engine, text: str) -> Iterator[bool]:
     tasks.worker(sessionmaker(engine), worker_id=text, max_attempts=1).drain()
     charge.send(engine, text)
     tasks.repository(engine, "orders").pause(text)
-    tasks.stores.localkv(engine).put(text, text.encode())
+    tasks.stores.localkv(engine).topic(text, str).publish(text)
     home = page.url
     for address, query in (
         *((address, {}) for address in ("", "failures", "dead-letters", "workers", "schedules", "keys")),
@@ -157,7 +157,6 @@ def each_page(page: Page, engine: Engine, text: str) -> Iterator[bool]:
         ("failures", {"error": text}),
         ("dead-letters", {"queue": "orders"}),
         ("confirm", {"action": "redrive", "queue": "orders", "reason": text}),
-        ("key", {"key": text}),
         ("calls", {}),
         ("call", {"ref": "orders:2"}),
         ("confirm", {"action": "cancel", "group": text}),

@@ -16,8 +16,8 @@ from tests.support.dashboard_pages import Shop, browsing, crawl
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
 
-FIELDS = ("payload", "event", "key", "value", "group", "kind", "error", "reason", "traceback", "worker", "note")
-SECRETS = ("payload", "event", "value", "traceback")
+FIELDS = ("payload", "event", "key", "group", "kind", "error", "reason", "traceback", "worker", "note")
+SECRETS = ("payload", "event", "traceback")
 
 
 def markup(field):
@@ -35,7 +35,7 @@ def marked(tmp_path_factory):
     shop.orders.dead_letter(shop.orders.claim(worker), markup("reason"))
     shop.orders.claim(worker, visibility=7200)
     shop.orders.pause(markup("note"))
-    shop.keys.put(markup("key"), markup("value").encode())
+    shop.keys.put_many({f"{markup('key')}:{number}": b"" for number in range(10)})
     shop.activity.record_many(
         Attempt(queue, 1, None, kind, 1, "dead-lettered", worker, 0.1, markup("error"), markup("traceback"))
         for queue in ("mails", "orders")
@@ -87,10 +87,12 @@ def test_values_that_an_error_quotes_are_hidden_with_the_payloads(shop):
 
 
 def test_control_characters_are_visible_and_links_keep_them(shop):
-    shop.keys.put("a\u202eb\nc", b"one\x1b[0m\ntwo")
+    shop.keys.put_many({f"a\u202eb\nc:{number}": b"" for number in range(10)})
+    shop.activity.record_many([Attempt("mails", 1, None, "welcome", 1, "failed", "w", 0.1, "Error", "one\x1b[0m\ntwo")])
     with browsing(shop.engine) as visit:
-        page = visit(visit("keys").link("a\\u202eb\\nc"))
-    assert "one\\x1b[0m\ntwo" in page.source
+        page = visit(visit("keys").link("a\\u202eb\\nc:"))
+        assert "one\\x1b[0m\ntwo" in visit("message?queue=mails&id=1").source
+    assert "10 keys with" in page.text
     assert "\u202e" not in page.source
 
 
@@ -145,9 +147,6 @@ def test_the_pages_of_a_list_have_each_row_once_and_keep_the_filter(shop):
     shop.add_failures(1, "Refused")
     shop.add_failures(51, "Timeout")
     ids = shop.mails.send_many([{"kind": "welcome"}] * 51 + [{"kind": "other"}])
-    for number in range(51):
-        shop.keys.put(f"a{number:02}", b"")
-    shop.keys.put("b", b"")
     with browsing(shop.engine) as visit:
         for address, expected in {
             "queue?name=mails&kind=welcome": ids[:51],
@@ -158,8 +157,6 @@ def test_the_pages_of_a_list_have_each_row_once_and_keep_the_filter(shop):
             last = visit(first.link("Next page"))
             assert (first.ids, last.ids, last.link("Next page")) == (expected[:50], expected[50:], None)
             assert visit(last.link("First page")).ids == first.ids
-        last = visit(visit("keys?prefix=a").link("Next page"))
-    assert [text for address, text in last.links if address.startswith("key?")] == ["a50"]
 
 
 def test_a_filter_that_stopped_says_so_and_can_go_on(shop, monkeypatch):

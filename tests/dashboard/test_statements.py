@@ -50,7 +50,6 @@ ADDRESSES = [
     "limits",
     "signals",
     "keys",
-    "key?key=a",
     "confirm?action=redrive&queue=mails",
 ]
 

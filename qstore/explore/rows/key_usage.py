@@ -14,7 +14,6 @@ from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import instant
 from qstore.explore.rows.statements import fetch, selected
 from qstore.localkv.arguments import FLASK_CACHE_PREFIX
-from qstore.localkv.caches.layout import unpack
 from qstore.localkv.interface import first_after
 from qstore.localkv.lock_state import LOCK_PREFIX
 from qstore.localkv.topics.layout import ENTRY_PREFIX, HEAD_PREFIX, entry_prefix
@@ -34,6 +33,9 @@ TOPICS = (Column("name", "text"), Column("last_id", "integer"), Column("entries"
 LONGEST_OWNER = 4096
 """The bytes that are read of a lock's value. Any program can store a larger value under such a key."""
 
+LEAST_SHARING = 10
+"""The number of keys that must have a prefix for it to count as shared. A rarer prefix can reveal a single key."""
+
 _FIGURES = """count(*), sum(size) AS bytes, sum(CASE WHEN expires_at <= :now THEN 1 ELSE 0 END),
       count(*) - count(expires_at)"""
 
@@ -43,19 +45,26 @@ _IS_LIVE = "(expires_at IS NULL OR expires_at > :now)"
 def prefixes(localkv: Reader, prefix: str, limit: int | None) -> list[Record]:
     """Return the figures of each next part of the keys after a prefix, the largest first."""
     most = HIGHEST_INTEGER if limit is None else min(check_int("limit", limit, at_least=0), HIGHEST_INTEGER)
+    return _by_next_part(localkv, prefix, "length(value)", least_keys=1, most=most)
+
+
+def shared_prefixes(localkv: Reader, prefix: str, most: int) -> list[Record]:
+    """Return the rows of `prefixes` that have at least `LEAST_SHARING` keys. Their `size` includes the keys."""
+    return _by_next_part(localkv, prefix, _size_with_key(localkv), least_keys=LEAST_SHARING, most=most)
+
+
+def is_shared(localkv: Reader, prefix: str) -> bool:
+    """Whether a prefix ends with a whole part, and at least `LEAST_SHARING` keys have it."""
     keys = _starting_with(localkv, prefix)
-    part = f"substr({_rest(prefix)}, 1, {_length_of_part(localkv, prefix)})"
-    query = f"""
-        SELECT {localkv.sql.undecoded("part")}, {_FIGURES}
-        FROM (SELECT {part} AS part, length(value) AS size, expires_at {_from(keys)}) AS k
-        GROUP BY part ORDER BY bytes DESC, part LIMIT :most"""
-    return [_figures(prefix + as_text(part), counts) for part, *counts in fetch(keys, query, most=most)[1]]
+    if not prefix.endswith((":", "/")) and prefix != FLASK_CACHE_PREFIX:
+        return False
+    return len(fetch(keys, f"SELECT 1 {_from(keys)} LIMIT {LEAST_SHARING}")[1]) == LEAST_SHARING
 
 
 def total(localkv: Reader, prefix: str) -> Record:
-    """Return the figures of all keys with a prefix, as a row of `prefixes`."""
+    """Return the figures of all keys with a prefix, as a row of `shared_prefixes`."""
     keys = _starting_with(localkv, prefix)
-    query = f"SELECT {_FIGURES} FROM (SELECT length(value) AS size, expires_at {_from(keys)}) AS k"
+    query = f"SELECT {_FIGURES} FROM (SELECT {_size_with_key(localkv)} AS size, expires_at {_from(keys)}) AS k"
     return _figures(prefix, fetch(keys, query)[1][0])
 
 
@@ -89,26 +98,9 @@ def topics(localkv: Reader) -> list[Record]:
     return found
 
 
-def cached_json(localkv: Reader, key: str, most: int) -> bytes:
-    """Return the first bytes of the JSON in a compressed entry of a cache. It is empty if the entry is gone."""
-    entry = localkv.where("m.key = :key", key=key)
-    rows = fetch(entry, f"SELECT substr(value, 1, {2 * most}) {_from(entry)}")[1]
-    return unpack(bytes(rows[0][0]), most) if rows else b""
-
-
 def parts_of(prefix: str) -> list[str]:
     """Split a prefix as `prefixes` splits a key."""
     return re.findall(rf"^{FLASK_CACHE_PREFIX}|[^:/]*[:/]|[^:/]+", prefix)
-
-
-def without_further_part(localkv: Reader, prefix: str) -> Reader:
-    """Return a reader of the keys that share the row of `prefixes` which has `prefix` itself."""
-    return localkv.where(f"{_length_of_part(localkv, prefix)} = 0")
-
-
-def entries_of(localkv: Reader, topic: str) -> Reader:
-    """Return a reader of a topic's entries, without those of the topics whose names begin with its name."""
-    return localkv.where(f"{_without_id(localkv)} = :entry_prefix", entry_prefix=entry_prefix(topic))
 
 
 def of_each(localkvs: Sequence[Reader], read: Callable[[Reader], list[Record]]) -> list[Record]:
@@ -127,6 +119,24 @@ def largest_prefixes(localkvs: Sequence[Reader], prefix: str, limit: int | None)
 def columns_for(localkvs: Sequence[Reader], columns: Sequence[Column]) -> Sequence[Column]:
     """Return the columns of the records from `of_each`."""
     return (Column("store", "word"), *columns) if len(localkvs) > 1 else columns
+
+
+def _by_next_part(localkv: Reader, prefix: str, size: str, *, least_keys: int, most: int) -> list[Record]:
+    """Group the keys by their next part after a prefix. `size`: SQL for the bytes of a row."""
+    keys = _starting_with(localkv, prefix)
+    part = f"substr({_rest(prefix)}, 1, {_length_of_part(localkv, prefix)})"
+    query = f"""
+        SELECT {localkv.sql.undecoded("part")}, {_FIGURES}
+        FROM (SELECT {part} AS part, {size} AS size, expires_at {_from(keys)}) AS k
+        GROUP BY part HAVING count(*) >= {least_keys} ORDER BY bytes DESC, part LIMIT :most"""
+    return [_figures(prefix + as_text(part), counts) for part, *counts in fetch(keys, query, most=most)[1]]
+
+
+def _size_with_key(localkv: Reader) -> str:
+    """Return SQL for the bytes of a key and its value."""
+    reads = localkv.reads
+    key = reads.as_bytes.format("m.key", size="length(m.key)")
+    return f"{reads.length.format('m.key', bytes=key)} + length(value)"
 
 
 def _starting_with(localkv: Reader, prefix: str) -> Reader:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import zlib
 from hashlib import sha256
 
@@ -21,8 +20,6 @@ COMPRESS_FROM = 1024
 
 _ZLIB_HEADER = b"x\x01"
 """No JSON begins like this."""
-
-_ENTRY_KEY = re.compile(rf"cache:.+:{HASHED}[0-9a-f]{{64}}", re.DOTALL)
 
 
 def prefix_of(name: str) -> str:
@@ -53,8 +50,3 @@ def unpack(stored: bytes, most: int) -> bytes:
         return zlib.decompressobj().decompress(stored, most)
     except zlib.error:
         return b""
-
-
-def is_compressed(key: str, value: str) -> bool:
-    """Whether a key is a compressed entry of `kv.cache`. `value`: its first bytes as text."""
-    return value.startswith(_ZLIB_HEADER.decode()) and _ENTRY_KEY.fullmatch(key) is not None
