@@ -1,12 +1,16 @@
 """Two workflows whose steps fail on demand, for the tests of what an operator sees and does."""
 
 from contextlib import suppress
+from typing import Any
 
 from qstore import Reject, steps
 
 
 class Trips:
     """A step fails while its name is in `broken`. `work` returns the names of the steps and undos that took effect."""
+
+    stuck: Any
+    plain: Any
 
     def __init__(self, app, queue="default"):
         self.app, self.broken, self.effects = app, set(), []

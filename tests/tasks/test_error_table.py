@@ -232,7 +232,7 @@ ERRORS = {
 }
 """For the beginning of each row: how a run meets that error, and on which databases."""
 
-OPTIONS = {
+OPTIONS: dict[str, dict[str, object]] = {
     "an exception after an [undone commit]": {},
     "an exception after an undone commit, with `atomic=True`": {"atomic": True},
     "a shutdown whose grace period ends, with `max_attempts=1`": {"atomic": False, "max_attempts": 1},
