@@ -104,6 +104,21 @@ def test_the_localkv_reads_few_rows_of_a_large_store(engine):
     assert 0 < reads_of(engine, use_localkv) < MOST_READS
 
 
+def test_a_list_of_messages_is_not_quadratic_while_the_statistics_say_that_there_are_none():
+    metadata = MetaData()
+    mounted = qstore.mount(metadata, stores=["transport"])
+    messages = 500
+    with mysql.temporary(mysql.empty_database()) as url, disposed(create_engine(url)) as engine:
+        metadata.create_all(engine)
+        mysql.rows(url, "ALTER TABLE qstore_transport_messages STATS_AUTO_RECALC = 0")
+        mysql.rows(url, "ANALYZE TABLE qstore_transport_messages")
+        mounted.transport(engine).publish_many((f"group {number}", EVENT) for number in range(messages))
+        with qstore.open_view(engine) as view:
+            reads = reads_of(view.engine, lambda _: view.messages())
+
+    assert messages < reads < 20 * messages
+
+
 def test_waiting_calls_do_not_slow_down_limits_steps_and_cancellations():
     metadata = MetaData()
     tasks = qstore.Tasks(metadata)
