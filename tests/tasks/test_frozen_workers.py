@@ -20,7 +20,7 @@ from qstore.tasks.running import waking
 from qstore.tasks.running.admission import Admission
 from tests.support.conditions import wait_until
 from tests.support.databases import empty_database, for_worker
-from tests.support.marks import POSTGRESQL
+from tests.support.marks import MYSQL, POSTGRESQL
 from tests.tasks.defining import sleeper
 from tests.tasks.kinds import SERVERS, mysql_in_ci
 from tests.tasks.running import drain_after
@@ -163,3 +163,27 @@ def test_the_log_names_a_lost_connection_plainly(app, monkeypatch, caplog):
     assert "the store has failed before its task 'record' began: closed" in caplog.text
     assert "SELECT something" not in caplog.text
     assert "periodic function" not in caplog.text
+
+
+@pytest.mark.parametrize("on_server", [POSTGRESQL, MYSQL], indirect=True)
+def test_one_worker_at_a_time_parks_the_backlog_of_a_queue(app, monkeypatch):
+    record = app.recorder(limit=Limit(rate=1, period=3600))
+    parkings = []
+    monkeypatch.setattr(Admission, "_park_batches", lambda *_, **__: parkings.append(True))
+
+    def take_turn(session):
+        return LimitLocks(app.tasks.call_stores(session)).try_take("parking default")
+
+    with locking_session(app) as other_worker:
+        assert take_turn(other_worker)
+        record.send_many(app.engine, [{}] * 3)
+        app.drain()
+        assert app.rows_of_waiting()["parked"] == 2
+        assert parkings == []
+
+    record.send(app.engine)
+    with app.running():
+        wait_until(lambda: app.rows_of_waiting()["parked"] == 3)
+        assert parkings == [True]
+        with locking_session(app) as other_worker:
+            wait_until(lambda: take_turn(other_worker))
