@@ -207,7 +207,7 @@ def test_a_second_waker_that_comes_late_does_not_keep_the_row_of_a_woken_call(on
         if getattr(connection.dialect, "is_mariadb", False):
             pytest.skip("MariaDB runs the locking subquery despite its CASE. A real waker holds that lock only for ms")
     first = record.options(delay=60).send(app.engine, "first")
-    record.options(after=first).send(app.engine, "second")
+    record.options(after=first, despite_cancelled=True).send(app.engine, "second")
     app.tasks.cancel(app.engine, first)
     stores = app.tasks.call_stores(app.engine)
     found = Polls(stores).poll()

@@ -193,6 +193,27 @@ def test_a_call_starts_whose_next_dependency_ends_while_its_row_is_changed(app, 
         wait_until(lambda: "last" in app.calls)
 
 
+@mysql_in_ci("app")
+def test_a_dependent_starts_that_was_skipped_because_it_was_locked(app, polling, monkeypatch):
+    record = app.recorder()
+    dependency = blocking(app).send(app.engine, "first")
+    record.options(after=dependency).send(app.engine, "last")
+    lock_asleep = Dependencies.lock_asleep
+    skipped = []
+
+    def skip_once(table, calls):
+        if skipped:
+            return lock_asleep(table, calls)
+        skipped.extend(calls)
+        return {}
+
+    with app.running(), polling.without_scans():
+        monkeypatch.setattr(Dependencies, "lock_asleep", skip_once)
+        app.may_end.add("first")
+        wait_until(lambda: "last" in app.calls)
+    assert len(skipped) == 1
+
+
 def test_a_workflow_resumes_whose_child_ends_while_it_is_parked(app, polling, monkeypatch):
     record = app.recorder()
 
