@@ -138,3 +138,28 @@ def test_an_open_receive_beside_a_lapsed_message_leaves_the_other_messages_free(
         assert ids_of(queue.receive(2)) == ids[:2]
 
     assert ids_of(received_meanwhile) == ids[2:]
+
+
+def test_a_claim_does_not_overtake_a_locked_first_message(engine):
+    transport = qstore.TransportRepository(engine)
+    first = transport.publish("group", qstore.Event(kind="first"))
+    transport.publish("group", qstore.Event(kind="second"))
+    with engine.connect() as other:
+        other.exec_driver_sql(f"SELECT 1 FROM qstore_transport_messages WHERE seq = {first} FOR UPDATE")
+        other.exec_driver_sql(
+            "SELECT 1 FROM qstore_transport_messages FORCE INDEX (qstore_transport_idx_messages_next)"
+            " WHERE group_id = 'group' ORDER BY group_id, seq LIMIT 1 FOR UPDATE"
+        )
+        assert transport.claim("worker") is None
+
+
+def test_a_claim_in_a_snapshot_does_not_block_publishers(engine):
+    transport = qstore.TransportRepository(engine)
+    transport.publish("group b", qstore.Event(kind="first"))
+    with engine.connect().execution_options(isolation_level="REPEATABLE READ") as open_transaction:
+        inside = qstore.TransportRepository(open_transaction)
+        lease = inside.claim("worker")
+        assert lease is not None
+        inside.ack(lease)
+        transport.publish_many((group, qstore.Event(kind="later")) for group in ("group a", "group b", "group c"))
+    assert len(transport.peek()) == 4

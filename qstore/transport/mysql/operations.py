@@ -118,7 +118,7 @@ def _lease_first_messages(
     tx: Transaction, locked: dict[bytes, Group], worker_id: str, visibility: float, adapter: TypeAdapter[EventT]
 ) -> list[Lease[EventT]]:
     """Lease the first message of each group. This skips a group whose first message in a snapshot is gone."""
-    rows = tx.rows(statements.TRY_MESSAGES, keys=listed(_first_messages(tx, locked)))
+    rows = _try_first_messages(tx, locked)
     if not rows:
         return []
     now = rows[0][-1]
@@ -135,17 +135,19 @@ def _lease_first_messages(
     return leases
 
 
-def _first_messages(tx: Transaction, locked: dict[bytes, Group]) -> list[int]:
-    """Return the first seq of each group. Before a message of this transaction, the snapshot can hide others."""
+def _try_first_messages(tx: Transaction, locked: dict[bytes, Group]) -> Sequence[Row]:
+    """Lock and read the first message of each group, unless another transaction has it."""
     own_groups = own_messages.groups_by_seq(tx)
-    seqs = []
+    if not own_groups:
+        return tx.rows(statements.TRY_FIRST_MESSAGES, keys=listed(locked))
+    seqs = []  # before a message of this transaction, the snapshot can hide others
     for (seq,) in tx.rows(statements.FIRST_MESSAGES, keys=listed(locked)):
         if seq in own_groups:
             group_id = own_groups[seq].encode(errors="surrogateescape")
             seqs += [first for (first,) in tx.rows(statements.LOCK_FIRST_MESSAGE, group_id=group_id)]
         elif seq is not None:
             seqs.append(seq)
-    return seqs
+    return tx.rows(statements.TRY_MESSAGES, keys=listed(seqs))
 
 
 def count_available(tx: Transaction, at_most: int, min_priority: int) -> Available:
@@ -360,9 +362,15 @@ def _lock_with_groups(tx: Transaction, seqs: Sequence[int]) -> dict[int, Group]:
 
 def _lock_leased(tx: Transaction, leases: Sequence[Lease[Any]], operation: str, *, must_exist: bool) -> list[Group]:
     """Lock the groups and the messages of leases. Returns the groups whose message exists, or raises StaleLease."""
-    locked = groups.lock(tx, [lease.group_id.encode(errors="surrogateescape") for lease in leases])
+    locked: dict[bytes, Group] = {}
     messages: dict[int, Row] = {}
-    for keys in in_parts(lease.seq for lease in leases):
+    for keys in in_parts(lease.group_id.encode(errors="surrogateescape") for lease in leases):
+        for *columns, seq, holder, until in tx.rows(statements.LOCK_GROUPS_AND_HEADS, keys=keys):
+            found = Group(*columns)
+            locked[found.id] = found
+            if seq is not None:
+                messages[seq] = (found.id, holder, until)
+    for keys in in_parts(lease.seq for lease in leases if lease.seq not in messages):
         messages |= {row[0]: row[1:] for row in tx.rows(statements.LOCK_MESSAGES, keys=keys)}
     held = {}
     for lease in leases:

@@ -75,7 +75,8 @@ REFRESH = Statement(f"""
            parked_until = CASE WHEN parked_until < {NOW} THEN 0 ELSE parked_until END
 """)
 
-_SELECT_GROUPS = f"SELECT g.group_id, priority, head, holder, until, tried_seq, attempts FROM {_GROUPS}"
+_GROUP_COLUMNS = "g.group_id, priority, head, holder, until, tried_seq, attempts"
+_SELECT_GROUPS = f"SELECT {_GROUP_COLUMNS} FROM {_GROUPS}"
 
 LOCK_GROUPS = Statement(f"{_SELECT_GROUPS} {for_update('g')}")
 
@@ -94,9 +95,15 @@ LOCK_FIRST_MESSAGE = Statement("""
 """)
 """Unlike `FIRST_MESSAGES`, this finds a message that is newer than a snapshot. It locks the gap before the message."""
 
-TRY_MESSAGES = Statement(f"""
-    SELECT m.seq, m.group_id, event, locked_by, {NOW} FROM {_MESSAGES} {for_update("m")} SKIP LOCKED
+_TO_LEASE = f"m.seq, m.group_id, event, locked_by, {NOW}"
+
+TRY_MESSAGES = Statement(f"SELECT {_TO_LEASE} FROM {_MESSAGES} {for_update('m')} SKIP LOCKED")
+
+TRY_FIRST_MESSAGES = Statement(f"""
+    SELECT {_TO_LEASE} FROM {_GROUPS} STRAIGHT_JOIN {{messages}} AS m FORCE INDEX (PRIMARY) ON m.seq = {_FIRST}
+       {for_update("m")} SKIP LOCKED
 """)
+"""`FIRST_MESSAGES` and `TRY_MESSAGES` in one statement. The subquery takes no locks."""
 
 _NEXT_IN = f"""least(
       coalesce((SELECT min(until) FROM {{groups}} WHERE parked_until = 0 AND until >= {NOW}), {NEVER}),
@@ -122,6 +129,12 @@ GROUPS_OF_HEADS = Statement(f"""
 """)
 
 LOCK_MESSAGES = Statement(f"SELECT m.seq, m.group_id, locked_by, lock_expiry FROM {_MESSAGES} {for_update('m')}")
+
+LOCK_GROUPS_AND_HEADS = Statement(f"""
+    SELECT {_GROUP_COLUMNS}, m.seq, locked_by, lock_expiry
+      FROM {_GROUPS} LEFT JOIN {{messages}} AS m FORCE INDEX (PRIMARY) ON m.seq = g.head {for_update("g, m")}
+""")
+"""Locks each group, and then the message that was leased last in it."""
 
 HOLD = Statement(f"""
     UPDATE {_MESSAGES} STRAIGHT_JOIN {{groups}} AS g FORCE INDEX (PRIMARY) ON g.group_id = m.group_id
