@@ -101,7 +101,9 @@ def test_a_lease_page_or_message_can_be_pickled(checking_backend: Backend) -> No
 def test_a_page_has_a_list_of_keys_with_values_and_a_cursor(checking_backend: Backend) -> None:
     kv: LocalKvRepository = checking_backend.localkv()
     kv.put_many({"a": b"1", "b": b"2"})
-    assert kv.scan_prefix("", limit=1) == ScanPage([("a", b"1")], "1")
+    first = kv.scan_prefix("", limit=1)
+    assert first == ScanPage([("a", b"1")], first.next_cursor)
+    assert kv.scan_prefix("", cursor=first.next_cursor) == ScanPage([("b", b"2")], None)
     assert kv.scan_prefix("") == ScanPage([("a", b"1"), ("b", b"2")], None)
 
 
