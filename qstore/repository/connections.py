@@ -79,8 +79,7 @@ def with_dedicated_pool(repository: AnyRepository, *, shared_with: AnyRepository
         _sync_of(copied)._stays_open = True
         return copied
     if shared_with is None:
-        backend = backend_of(engine)
-        engine = backend.on_dedicated_pool(engine, backend.new_dedicated_pool(engine))
+        engine = backend_of(engine).new_dedicated_pool(engine).engine_like(engine)
     else:
         engine = engine_behind(shared_with)
     copied = on_engine(repository, engine)

@@ -12,9 +12,9 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
-from sqlalchemy import Engine, QueuePool, event
+from sqlalchemy import Engine, Pool, QueuePool, event
 
 from qstore.backends.backend import backend_of
 from qstore.backends.database.cancellation import finish_if_cancelled
@@ -44,9 +44,8 @@ class _SharedPool:
         self._scope = scope
         self._siblings = siblings
         backend = backend_of(engine)
-        self.pool = backend.new_dedicated_pool(engine)
-        self._engines = WeakKeyDictionary[Engine, tuple[object, Engine]]()
-        """For an engine, the options that it had, and its counterpart on this pool."""
+        self._side_pool = backend.new_dedicated_pool(engine)
+        self._side_pool.options["qstore_opened"] = False  # an opened store keeps idle connections for itself
         self.users = WeakSet[object]()
         size = MOST_CONNECTIONS
         if isinstance(self.pool, QueuePool):
@@ -57,15 +56,14 @@ class _SharedPool:
         self.stays_open = backend.can_disconnect and not engine.dialect.is_async
         """Whether the connections wait for the next user, until the engine is disposed of."""
 
+    @property
+    def pool(self) -> Pool:
+        """The pool that has the connections."""
+        return self._side_pool.pool
+
     def engine_like(self, engine: Engine) -> Engine:
         """Return an engine on this pool with the options of the application's engine, or of one of its copies."""
-        options = engine.get_execution_options()
-        earlier_options, dedicated = self._engines.get(engine, (None, None))
-        if dedicated is None or earlier_options is not options:
-            dedicated = backend_of(engine).on_dedicated_pool(engine, self.pool)
-            dedicated.update_execution_options(qstore_opened=False)  # an opened store keeps idle connections for itself
-            self._engines[engine] = options, dedicated
-        return dedicated
+        return self._side_pool.remembered_engine_like(engine, "_qstore_on_shared_pool")
 
     def leave(self, user: object) -> bool:
         """Remove a user. Returns whether the connections have to be closed now."""

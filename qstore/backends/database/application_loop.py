@@ -12,15 +12,15 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from copy import copy
 from functools import partial
 from inspect import ismethod
 from typing import Any, TypeVar
 
-from sqlalchemy import Connection, Engine, NullPool, Pool, PoolProxiedConnection, event
+from sqlalchemy import Connection, Engine, NullPool, PoolProxiedConnection, event
 
 from qstore.backends.database.cancellation import finish_if_cancelled
 from qstore.backends.database.error_kinds import ERRORS, sqlstate
+from qstore.backends.database.side_pools import with_pool
 from qstore.compat.sqlalchemy import greenlet_spawn
 from qstore.errors import QstoreError
 
@@ -61,15 +61,6 @@ class ApplicationLoop:
             yield with_pool(engine, pool)
         finally:
             bridge.close()
-
-
-def with_pool(engine: Engine, pool: Pool) -> Engine:
-    """Return an engine with the same settings and another pool."""
-    if type(engine) is not Engine:  # a copy from `execution_options` would change the pool of its original
-        return Engine(pool, engine.dialect, engine.url, execution_options=engine.get_execution_options())
-    similar = copy(engine)  # keeps the event listeners of the engine
-    similar.pool = pool
-    return similar
 
 
 def call_driver(connection: Connection, function: Callable[[], R]) -> R:

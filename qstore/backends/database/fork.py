@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache
 from stat import S_ISSOCK
@@ -47,32 +47,36 @@ class Sockets:
         Each file descriptor then refers to /dev/null, so that the driver finds a dead connection. An unknown socket
         stays open.
         """
-        with suppress(OSError), open(os.devnull) as devnull:  # if no file descriptor is left, the sockets stay open
-            for number in map(self._descriptor_of, self._connections):
-                if number is None or number < 0:
-                    continue
-                if S_ISSOCK(os.fstat(number).st_mode):
-                    os.dup2(devnull.fileno(), number, inheritable=False)
-
-    def close_in_each_child(self) -> None:
-        """Call `close_in_child` after each fork, for as long as the pool exists."""
-        _closed_in_children().add(self)
+        _close_sockets(map(self._descriptor_of, self._connections))
 
     def _connected(self, _connection: object, record: Any) -> None:
         self._connections.add(record.driver_connection)
 
 
+def close_in_each_child(connection: Any, descriptor_of: Callable[[Any], int | None]) -> None:
+    """Close the socket of a driver's connection after each fork, as `Sockets.close_in_child` does."""
+    _closed_in_children()[connection] = descriptor_of
+
+
 @cache
-def _closed_in_children() -> WeakSet[Sockets]:
-    of_pools = WeakSet[Sockets]()
+def _closed_in_children() -> WeakKeyDictionary[Any, Callable[[Any], int | None]]:
+    connections = WeakKeyDictionary[Any, Callable[[Any], int | None]]()
 
     def close_all() -> None:
-        for sockets in of_pools:
-            sockets.close_in_child()
+        _close_sockets(descriptor_of(connection) for connection, descriptor_of in connections.items())
 
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=close_all)
-    return of_pools
+    return connections
+
+
+def _close_sockets(descriptors: Iterable[int | None]) -> None:
+    with suppress(OSError), open(os.devnull) as devnull:  # if no file descriptor is left, the sockets stay open
+        for number in descriptors:
+            if number is None or number < 0:
+                continue
+            if S_ISSOCK(os.fstat(number).st_mode):
+                os.dup2(devnull.fileno(), number, inheritable=False)
 
 
 def socket_fd(connection: Any) -> int | None:
