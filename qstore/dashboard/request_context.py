@@ -80,6 +80,10 @@ class RequestContext:
         """Whether the messages of a queue are calls. By default, whether those of all queues are."""
         return bool(self.task_queues) and self.task_queues.issuperset([queue] if queue else self.view.queues)
 
+    def hides_groups(self, queue: str) -> bool:
+        """Whether all groups of a queue are hidden. Those of calls are arguments."""
+        return not self.show_payloads and self.has_calls(queue)
+
     def words(self, queue: str | None = None) -> Words:
         """Return the terms for the messages of a queue, or of all queues."""
         if self.has_calls(queue):

@@ -17,7 +17,7 @@ from tests.support.dashboard_pages import Shop, browsing, crawl
 pytestmark = pytest.mark.usefixtures("without_doctor")
 
 FIELDS = ("payload", "event", "key", "group", "kind", "error", "reason", "traceback", "worker", "note")
-SECRETS = ("payload", "event", "traceback")
+SECRETS = ("payload", "event", "group", "traceback")
 
 
 def markup(field):

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from qstore.dashboard.pages.arguments import after_id, chosen_queue, given_filters
+from qstore.dashboard.pages.groups import with_hidden_groups
 from qstore.dashboard.reasons import dead_filters, exactly, part_in, shared_parts, with_similar
 from qstore.dashboard.rendering import allowed, render
 from qstore.dashboard.request_context import RequestContext
@@ -38,6 +39,7 @@ def dead_letters(context: RequestContext) -> str:
     matches = {queue: browse.dead_matches(queue, **filters[queue]) for queue in queues}
     matches = {queue: found for queue, found in matches.items() if found.count or found.stopped}
     listed = next(iter(matches)) if len(matches) == 1 else None
+    page = browse.dead_letters(listed, **filters[listed], after=after_id(context)) if listed else None
     return render(
         "dead_letters.html",
         context,
@@ -46,7 +48,8 @@ def dead_letters(context: RequestContext) -> str:
         matches=matches,
         groups={queue: _groups(context, queue, filters[queue], found) for queue, found in matches.items()},
         listed=listed,
-        page=browse.dead_letters(listed, **filters[listed], after=after_id(context)) if listed else None,
+        page=page,
+        hidden_groups=with_hidden_groups(context, listed, page.rows) if listed and page else set(),
     )
 
 

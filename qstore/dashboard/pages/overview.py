@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 from qstore.backends.database.errors import display_name
+from qstore.dashboard.pages.groups import hides_group, without_group
 from qstore.dashboard.pages.status import Status, read_statuses
 from qstore.dashboard.rendering import message_url, render, url
 from qstore.dashboard.request_context import RequestContext
@@ -53,7 +54,7 @@ def find_concerns(context: RequestContext, statuses: list[Status], now: datetime
             concerns.append(Concern(status.name, "The queue cannot be read:", quote=status.counts.error))
             continue
         facts = _facts(context, status, now)
-        held = [each for each in earlier if each.queue == status.name and _holds(context, each, facts)]
+        held = _still_true(context, [each for each in earlier if each.queue == status.name], facts)
         concerns += [_in_words(context, each, status.name) for each in quick_problems(facts) + held]
     names = {str(place): place.name for place in context.view.places}
     for engine in {place.engine for place in context.view.places}:
@@ -80,14 +81,25 @@ def _facts(context: RequestContext, status: Status, now: datetime) -> Facts:
     )
 
 
-def _holds(context: RequestContext, problem: Problem, facts: Facts) -> bool:
-    """Whether a problem from `doctor`, which can be a minute old, is still true according to the current facts."""
-    if not problem.holds(facts):
-        return False
-    if problem.is_hint or problem.message_id is None:
-        return True
-    # This costs a statement, but a problem must disappear as soon as an operator has deleted its message.
-    return context.view.browse.message(problem.queue, problem.message_id) is not None
+def _still_true(context: RequestContext, problems: list[Problem], facts: Facts) -> list[Problem]:
+    """Return the problems from `doctor`, which can be a minute old, that are still true, without hidden groups."""
+    held = []
+    for problem in problems:
+        if not problem.holds(facts):
+            continue
+        can_name_group = facts.place.kind.has_groups
+        if problem.message_id is None or (problem.is_hint and not can_name_group):
+            held.append(problem)
+            continue
+        # This costs a statement, but a problem must disappear as soon as an operator has deleted its message.
+        message = context.view.browse.message(problem.queue, problem.message_id)
+        if message is None:
+            continue
+        if hides_group(context, problem.queue, message):
+            held.append(replace(problem, what=without_group(problem.what, message["group_id"])))
+        else:
+            held.append(problem)
+    return held
 
 
 def _in_words(context: RequestContext, problem: Problem, subject: str) -> Concern:

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import Any
 
+from qstore.dashboard.call_search import require_groups
+from qstore.dashboard.masking import masked
 from qstore.dashboard.pages.arguments import after_id, chosen_queue
+from qstore.dashboard.pages.groups import hides_group, with_hidden_groups, without_group
 from qstore.dashboard.pages.payloads import indented
 from qstore.dashboard.pages.status import read_statuses
 from qstore.dashboard.rendering import render
@@ -33,6 +37,8 @@ def queue(context: RequestContext) -> str:
     place = chosen_queue(context, "name")
     now = view.browse.now()
     group = args.get("group")
+    if group is not None:
+        require_groups(are_hidden=context.hides_groups(place.name))
     page = view.browse.messages(
         place.name, state=args.get("state"), kind=args.get("kind"), group_id=group, after=after_id(context)
     )
@@ -45,6 +51,7 @@ def queue(context: RequestContext) -> str:
         states=states.OF_TRANSPORT if place.kind.has_groups else states.OF_LOCALQUEUE,
         state_labels=_STATES_OF_CALLS if context.has_calls(place.name) else {},
         page=page,
+        hidden_groups=with_hidden_groups(context, place.name, page.rows),
         placeholder=json.dumps(PLACEHOLDER) if place.kind.has_groups and context.has_calls(place.name) else None,
         waits=view.browse.parked(place.name, [row["id"] for row in page.rows if row["state"] == "delayed"]),
         # With a group, the page exceeds its 12 statements: `explain` reads messages, attempts, steps and workers.
@@ -61,12 +68,16 @@ def about_message(context: RequestContext, queue: str, id: int, *, has_left: boo
         found = view.browse.message(queue, id)
         has_groups = view.place(queue).kind.has_groups
         explanation = view.explain(seq=id, queue=queue, capped=True) if has_groups else view.explain(id=id, queue=queue)
+    is_group_hidden = found is None or hides_group(context, queue, found)
+    if explanation and is_group_hidden and "group_id" in explanation.data:
+        explanation = replace(explanation, sentence=without_group(explanation.sentence, explanation.data["group_id"]))
     attempts = view.activity.attempts(queue=queue, message_id=id, limit=MOST_ATTEMPTS + 1)
     return {
         "queue": queue,
         "id": id,
         "message": found,
-        "payload": indented(found["payload"]) if found and context.show_payloads else None,
+        "payload": indented(masked(found["payload"])) if found and context.show_payloads else None,
+        "is_group_hidden": is_group_hidden,
         "explanation": explanation,
         "attempts": attempts[:MOST_ATTEMPTS],
         "has_more_attempts": len(attempts) > MOST_ATTEMPTS,
