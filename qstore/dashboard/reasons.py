@@ -8,8 +8,11 @@ from difflib import SequenceMatcher
 from hashlib import sha256
 from typing import Any
 
+from werkzeug.exceptions import Forbidden
+
 from qstore.common.validation import parse_duration
 from qstore.explore.browse import Browse, Matches
+from qstore.explore.rows.quoted_values import BeforeValues, before_values
 from qstore.explore.rows.similar import GAP, joined, similar_groups
 
 FILTERS = ("reason", "exact_reason", "digest", "kind", "older_than")
@@ -28,9 +31,14 @@ Each count takes up to three statements, so only then does the page exceed its b
 """
 
 
-def dead_filters(browse: Browse, queue: str, args: Mapping[str, str]) -> dict[str, Any]:
+def dead_filters(browse: Browse, queue: str, args: Mapping[str, str], *, show_payloads: bool) -> dict[str, Any]:
     """Return the filters of a query as keyword arguments of `View.dead_letters`. `older_than` has a unit, as in 7d."""
     filters: dict[str, Any] = {name: args[name] for name in FILTERS if name in args}
+    if "reason" in filters:
+        filters["reason"] = search_text(filters["reason"], show_payloads=show_payloads)
+    exact_reason = filters.get("exact_reason", "")
+    if not show_payloads and before_values(exact_reason) != exact_reason:
+        raise Forbidden("This dashboard hides the values that an error quotes, so you cannot search in them.")
     if "older_than" in filters:
         filters["older_than"] = parse_duration("older_than", filters["older_than"])
     if (wanted := filters.pop("digest", None)) is not None:
@@ -40,20 +48,26 @@ def dead_filters(browse: Browse, queue: str, args: Mapping[str, str]) -> dict[st
     return filters
 
 
+def search_text(part: str, *, show_payloads: bool) -> str:
+    """Return the filter for "Error contains". A search in hidden values would reveal them piece by piece."""
+    return part if show_payloads else BeforeValues(part)
+
+
 def exactly(reason: str, *, is_hidden: bool) -> dict[str, str]:
     """Return the URL filter for exactly this reason. A digest replaces a reason that is long, or partly `is_hidden`."""
     return {"digest": digest(reason)} if is_hidden or len(reason) > LONGEST else {"exact_reason": reason}
 
 
 def with_similar(
-    browse: Browse, queue: str, filters: Mapping[str, Any], found: Matches, shown: Callable[[str], str]
+    browse: Browse, queue: str, filters: Mapping[str, Any], found: Matches, *, show_payloads: bool
 ) -> list[dict[str, Any]]:
-    """Merge similar reasons into groups. `shown` returns the part of a text that the page may show.
+    """Merge similar reasons into groups.
 
     A merged group has a `part` that all its errors contain. It `is_mixed` if a search for this part also finds other
     errors.
     """
-    reasons = [each["reason"] or "" for each in found.all_reasons]
+    shown: Callable[[str], str] = str if show_payloads else before_values
+    reasons = [shown(each["reason"] or "") for each in found.all_reasons]
     searches = MOST_SEARCHES if found.count > sum(each["count"] for each in found.all_reasons) else 0
     rows = []
     for group in similar_groups(found.all_reasons, "reason")[:MOST_GROUPS]:
@@ -67,7 +81,8 @@ def with_similar(
             row |= {"part": own or parts[0], "is_mixed": own is None}
             if own and searches:
                 searches -= 1
-                row["count"] = browse.dead_matches(queue, **filters, reason=own).count
+                reason = search_text(own, show_payloads=show_payloads)
+                row["count"] = browse.dead_matches(queue, **filters, reason=reason).count
         rows.append(row)
     return sorted(rows, key=lambda each: -each["count"])[:MOST_GROUPS]
 

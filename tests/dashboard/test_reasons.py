@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from urllib.parse import quote
+
 import pytest
 
 from qstore.activity.records import Attempt
 from qstore.explore.rows import limits
-from tests.support.dashboard_pages import browsing
+from tests.support.dashboard_pages import Shop, browsing
+from tests.support.marks import MYSQL, POSTGRESQL
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
 
@@ -73,3 +76,22 @@ def test_a_group_that_no_search_separates_from_other_errors_has_no_buttons(shop)
         assert "choose among them. 2 " in page.text
         assert [text for _, text in page.links].count("Delete all") == 1
         assert [text for _, text in visit(page.link("order 1 failed")).links].count("Delete all") == 3
+
+
+@pytest.mark.parametrize("empty_engine", ["sqlite", POSTGRESQL, MYSQL], indirect=True)
+def test_a_search_skips_the_hidden_part_of_an_error(empty_engine):
+    shop = Shop(empty_engine)
+    for error in ("Dürer [parameters: ('visa4111',)]", "Key (card)=(visa4111) exists", "No visa"):
+        shop.add_dead_letters(1, error)
+        shop.add_failures(1, error)
+    matches = {"visa": 1, "visa4": 0, "Dürer [parameters: ": 1, "Dürer [parameters: (": 0, "(card)=": 1, "exists": 0}
+    with browsing(empty_engine, show_payloads=False) as visit:
+        for part, count in matches.items():
+            assert len(visit(f"dead-letters?reason={quote(part)}").ids) == count, part
+            assert len(visit(f"failures?error={quote(part)}").ids) == count, part
+        visit(f"dead-letters?exact_reason={quote('Key (card)=(visa4111) exists')}", status=403)
+        confirmation = visit("confirm?action=delete-dead&queue=mails&reason=visa")
+        assert "Delete 1 dead letter?" in confirmation.text
+        assert visit(confirmation.forms[0], "POST").ids == [1, 2]
+    with browsing(empty_engine) as visit:
+        assert len(visit("failures?error=visa4").ids) == 2

@@ -88,7 +88,7 @@ def counted_dead_letters(action: Action, view: View) -> Iterable[Sequence[int]]:
     """Return the ids of the dead letters that the confirmation has counted, in batches."""
     if action.name == "cancel-dead":
         check_choice("queue", action.queue, [queue.name for queue in task_queues(view.places)])
-    filters = dead_filters(view.browse, action.queue, action.fields)
+    filters = dead_filters(view.browse, action.queue, action.fields, show_payloads=action.show_payloads)
     if "counted_at" in action.fields:
         filters["older_than"] = datetime.fromtimestamp(max(_dead_by(action) - filters.get("older_than", 0), 0), UTC)
     return view.dead_letters(queue=action.queue, **filters).batches(BATCH, up_to=action.number("up_to"))

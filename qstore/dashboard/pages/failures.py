@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 from qstore.dashboard.pages.arguments import after_id, chosen_queue, given_filters
 from qstore.dashboard.pages.groups import with_hidden_groups
-from qstore.dashboard.reasons import dead_filters, exactly, part_in, shared_parts, with_similar
+from qstore.dashboard.reasons import dead_filters, exactly, part_in, search_text, shared_parts, with_similar
 from qstore.dashboard.rendering import allowed, render
 from qstore.dashboard.request_context import RequestContext
 from qstore.explore.browse import Matches, Page
@@ -19,7 +18,8 @@ def failures(context: RequestContext) -> str:
     args = context.args
     queue = chosen_queue(context).name if "queue" in args else None
     is_search = any(name in args for name in ("kind", "error", "before"))
-    page = view.browse.failures(queue=queue, kind=args.get("kind"), error=args.get("error"), before=args.get("before"))
+    error = search_text(args["error"], show_payloads=context.show_payloads) if "error" in args else None
+    page = view.browse.failures(queue=queue, kind=args.get("kind"), error=error, before=args.get("before"))
     return render(
         "failures.html",
         context,
@@ -35,7 +35,9 @@ def dead_letters(context: RequestContext) -> str:
     """Show the dead letters of each queue by their error. If they are all in one queue, also list them."""
     browse = context.view.browse
     queues = [chosen_queue(context).name] if "queue" in context.args else context.view.queues
-    filters = {queue: dead_filters(browse, queue, context.args) for queue in queues}
+    filters = {
+        queue: dead_filters(browse, queue, context.args, show_payloads=context.show_payloads) for queue in queues
+    }
     matches = {queue: browse.dead_matches(queue, **filters[queue]) for queue in queues}
     matches = {queue: found for queue, found in matches.items() if found.count or found.stopped}
     listed = next(iter(matches)) if len(matches) == 1 else None
@@ -73,7 +75,7 @@ def _groups(context: RequestContext, queue: str, filters: dict[str, Any], found:
     """Return the rows of the error table, each with its `filters`. Similar errors are merged, except in a search."""
     groups = found.reasons
     if "reason" not in filters and "after" not in context.args:
-        groups = with_similar(context.view.browse, queue, filters, found, partial(allowed, context))
+        groups = with_similar(context.view.browse, queue, filters, found, show_payloads=context.show_payloads)
     rows = []
     for group in groups:
         reason = group["reason"] or ""

@@ -1,0 +1,32 @@
+"""Finds where an error begins to quote values, so that a page can hide them and a search can skip them."""
+
+from __future__ import annotations
+
+from qstore.backends.database.dialect import Dialect
+
+MARKERS = ("[parameters: ", "Failing row contains ", ")=", "input_value=")
+"""The texts after which SQLAlchemy, PostgreSQL, as in `Key (id)=(7)`, and pydantic quote values."""
+
+
+class BeforeValues(str):
+    """A text to search for, which must occur in the part of an error that `before_values` returns."""
+
+    __slots__ = ()
+
+
+def before_values(error: str) -> str:
+    """Cut an error before the first value that it quotes."""
+    ends = [error.index(marker) + len(marker) for marker in MARKERS if marker in error]
+    return error[: min(ends, default=len(error))]
+
+
+def ends_before_values(sql: Dialect, column: str, part: str) -> tuple[str, dict[str, str]]:
+    """Return the condition that the first occurrence of a text ends within `before_values`, and its parameters."""
+    part_end = f"{sql.position(column, ':visible_part')} + {len(part)}"
+    conditions = []
+    values = {"visible_part": part}
+    for number, marker in enumerate(MARKERS):
+        start = sql.position(column, f":marker_{number}")
+        conditions.append(f"({start} = 0 OR {part_end} <= {start} + {len(marker)})")
+        values[f"marker_{number}"] = marker
+    return " AND ".join(conditions), values
