@@ -44,12 +44,12 @@ def asgi(
             `"write"`, or None to refuse the request with 403. For another answer, such as a redirect to your login, it
             raises an `HTTPException`.
         naming: Show only the stores of one mount: pass `stores.naming`. By default, all stores are shown.
-        show_payloads: False hides payloads, the values of keys and signals, the owners of locks, and tracebacks. Of a
-            call, it hides the arguments, the results, the note of its progress and the keys of its limits, and it
-            refuses a search in arguments. It cuts an error where that quotes SQL parameters, a row of PostgreSQL or an
-            input of pydantic.
-            It does not hide any other text of an error, nor kinds, group ids, or the names of steps, signals and keys,
-            which include the `unique=` keys of tasks.
+        show_payloads: False hides payloads, the values of signals, the owners of locks, and tracebacks. Of a call, it
+            hides the arguments, the group, the results, the note of its progress and the keys of its limits, and it
+            refuses a search by arguments or group. It cuts an error where that quotes SQL parameters, a row of
+            PostgreSQL or an input of pydantic, and does not search the rest.
+            It does not hide any other text of an error, nor kinds, the groups of messages that are no calls, or the
+            names of steps, signals, locks and topics. With either value, fields such as `password` are masked.
 
     Raises:
         InvalidType: An argument has the wrong type, such as a session as `target`.
@@ -90,7 +90,7 @@ def wsgi(
         authorize: A function that gets Werkzeug's `Request` for each request, outside of Flask's request context. It
             returns `"read"`, `"write"`, or None to refuse the request with 403. For another answer, it calls `abort`.
         naming: Show only the stores of one mount: pass `stores.naming`. By default, all stores are shown.
-        show_payloads: False hides payloads, arguments, results, values and tracebacks. `asgi` has the details.
+        show_payloads: False hides payloads, arguments, groups, results and tracebacks. `asgi` has the details.
 
     Raises:
         InvalidType: An argument has the wrong type, such as a session as `target`.
