@@ -74,7 +74,7 @@ def test_hidden_payloads_hide_owners_and_the_keys_of_schedules(shop):
         assert "import hidden" in top.text
         assert "1 key with" in top.text
         for prefix in ("qstore:", RECORDS, f"{RECORDS}remind:"):
-            assert "secret:" not in visit(f"keys?prefix={prefix}").source
+            assert "secret" not in visit(f"keys?prefix={prefix}").source
 
 
 @pytest.mark.slow
