@@ -28,6 +28,7 @@ from qstore.backends.database.schema import correct_version_table, create_missin
 from qstore.backends.engines import open_engine
 from qstore.backends.files import store_in_file
 from qstore.backends.servers import is_of_server
+from qstore.backends.sqlite.private_files import create_private_file
 from qstore.backends.sqlite.probe import on_turso
 from qstore.backends.targets import read_file_name
 from qstore.backends.urls import of_file
@@ -147,6 +148,7 @@ class Command:
                 context.config.print_stdout("%s: no file", path)
                 return
             os.makedirs(os.path.dirname(path), exist_ok=True)
+            create_private_file(url)
         if is_one_of_several and not self.writes and not self.checks:
             context.config.print_stdout("%s:", path)
         own = self.naming.native or is_of_server(url)

@@ -14,6 +14,7 @@ from qstore.backends.database.dialect import has_one_writer
 from qstore.backends.database.errors import display_name, is_read_only, opened_path, translating_errors
 from qstore.backends.sqlite import engine as sqlite
 from qstore.backends.sqlite.file import Durability, shared_file
+from qstore.backends.sqlite.private_files import create_private_file
 from qstore.backends.sqlite.probe import check_version, on_turso
 from qstore.backends.turso import engine as turso
 from qstore.backends.urls import Target, of_file, with_async_driver
@@ -71,6 +72,11 @@ def open_application(target: Target) -> Engine:
         return open_engine(url)
     check_version(lambda: url.database or "")
     return create_engine(url)
+
+
+def create_privately(target: Target) -> None:
+    """Create the missing SQLite file that a target names, without rights for other users."""
+    create_private_file(of_file(target))
 
 
 def open_file(

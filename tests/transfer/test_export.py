@@ -74,13 +74,13 @@ def test_existing_file_is_refused_and_not_changed(data: Path, tmp_path: Path) ->
 
 def test_overwrite_replaces_an_earlier_export_and_keeps_its_permissions(data: Path, tmp_path: Path) -> None:
     export(data, tmp_path / "file", overwrite=True)
-    (tmp_path / "file").chmod(0o600)
+    (tmp_path / "file").chmod(0o640)
     with LocalKvRepository.open(data) as kv:
         kv.put("before", b"v")
         kv.delete("key")
     export(data, tmp_path / "file", overwrite=True)
     assert keys(tmp_path / "file") == ["before"]
-    assert (tmp_path / "file").stat().st_mode & 0o777 == 0o600
+    assert (tmp_path / "file").stat().st_mode & 0o777 == 0o640
     assert names(tmp_path) == ["data", "file"]
 
 

@@ -13,11 +13,15 @@ import pytest
 
 from qstore import (
     LocalKvRepository,
+    Naming,
     QstoreError,
     TransportRepository,
+    migrate,
     open_engine,
 )
-from qstore.transfer import copy
+from qstore.transfer import copy, export, import_
+from tests.support.alembic_command import alembic
+from tests.support.command import qstore
 from tests.support.situations import STORES
 from tests.support.systems import only_unix
 
@@ -39,7 +43,7 @@ def _mode(path: Path) -> int:
 
 @pytest.mark.parametrize("mask", [0o077, 0o027, 0o022])
 @pytest.mark.parametrize("store", STORES)
-def test_new_files_directories_and_side_files_have_the_permissions_of_the_umask(
+def test_new_files_and_side_files_follow_the_umask_and_have_no_rights_for_others(
     store: str, mask: int, tmp_path: Path
 ) -> None:
     directory = tmp_path / "made"
@@ -47,7 +51,7 @@ def test_new_files_directories_and_side_files_have_the_permissions_of_the_umask(
     with _umask(mask), kind.open(directory / f"{store}.sqlite" if store == "transport" else directory):
         found = {path.name: _mode(path) for path in directory.iterdir()}
         assert {f"{store}.sqlite", f"{store}.sqlite-wal", f"{store}.sqlite-shm"} >= set(found) >= {f"{store}.sqlite"}
-        assert set(found.values()) == {0o644 & ~mask}
+        assert set(found.values()) == {0o640 & ~mask}
         assert _mode(directory) == 0o777 & ~mask
 
 
@@ -61,11 +65,34 @@ def test_side_files_of_a_private_file_are_private(tmp_path: Path) -> None:
         assert {_mode(path) for path in tmp_path.iterdir()} == {0o600}
 
 
-def test_a_copy_has_the_permissions_of_the_umask(tmp_path: Path) -> None:
+def test_copies_and_exports_have_no_rights_for_others(tmp_path: Path) -> None:
     LocalKvRepository.open(tmp_path / "source").close()
-    with _umask(0o077):
+    with _umask(0o022):
         copy(tmp_path / "source", f"{tmp_path}/target/")
-    assert {_mode(path) for path in (tmp_path / "target").iterdir()} == {0o600}
+        export(tmp_path / "source", tmp_path / "backup.jsonl")
+        import_(tmp_path / "backup.jsonl", tmp_path / "mounted.sqlite", naming=Naming("qstore_"))
+    assert {_mode(path) for path in (tmp_path / "target").iterdir()} == {0o640}
+    assert _mode(tmp_path / "backup.jsonl") == 0o600
+    assert _mode(tmp_path / "mounted.sqlite") == 0o640
+
+
+@pytest.mark.slow
+def test_a_migration_creates_files_without_rights_for_others(tmp_path: Path) -> None:
+    with _umask(0o022):
+        assert qstore("migrate", "upgrade", "data/", cwd=tmp_path).returncode == 0
+        assert qstore("migrate", "upgrade", "mounted.sqlite", "--prefix", "qstore_", cwd=tmp_path).returncode == 0
+        assert alembic("-x", "data_dir=by_alembic", "upgrade", "head", cwd=tmp_path).returncode == 0
+    assert {_mode(path) for path in tmp_path.rglob("*.sqlite")} == {0o640}
+
+
+def test_existing_files_and_the_database_of_an_application_keep_their_mode(tmp_path: Path) -> None:
+    with _umask(0o022):
+        (tmp_path / "localkv.sqlite").touch()
+        LocalKvRepository.open(tmp_path).close()
+        engine = open_engine(tmp_path / "shop.sqlite")
+        migrate.upgrade(engine, naming=Naming("qstore_"))
+        engine.dispose()
+    assert {_mode(path) for path in tmp_path.glob("*.sqlite")} == {0o644}
 
 
 def test_a_symbolic_link_and_its_target_are_the_same_store(tmp_path: Path) -> None:
