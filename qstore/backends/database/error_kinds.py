@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Engine
-from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError, StatementError
 
 from qstore.errors import BackendUnsupported, QstoreError, StoreBusy, StoreFull
 
@@ -268,7 +268,12 @@ def is_commit_outcome_unknown(error: BaseException | None) -> bool:
 
 
 def note_store_error(error: BaseException, engine: Engine) -> None:
-    """Note that a statement of qstore has raised this error of SQLAlchemy or of a driver, and on which engine."""
+    """Note that a statement of qstore has raised this error of SQLAlchemy or of a driver, and on which engine.
+
+    The error no longer prints its parameters, because they are payloads and values.
+    """
+    if isinstance(error, StatementError):
+        error.hide_parameters = True
     _STORE_ERRORS[error] = engine
 
 

@@ -1,0 +1,151 @@
+"""Errors, logs, reasons and stored tracebacks quote no payload and no SQL parameter."""
+
+import logging
+import traceback
+
+import pytest
+from pydantic import BaseModel
+from sqlalchemy import text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+import qstore
+from qstore import steps
+from qstore.common.quoted_values import without_values
+from tests.support.application import Note, refusing
+from tests.tasks.kinds import mysql_in_ci
+
+SECRET = "blue-kite-71"
+
+
+class Login(BaseModel):
+    password: str
+
+
+class LoginWithUser(Login):
+    user: str
+
+
+def stored_texts(app):
+    """Return the reasons, errors and tracebacks of all calls."""
+    with app.engine.connect() as connection:
+        [attempt] = connection.execute(text("SELECT error, traceback FROM qstore_activity_attempts"))
+    return [*app.reasons(), *attempt]
+
+
+def printed(error):
+    return "".join(traceback.format_exception(error))
+
+
+def add_secret(session):
+    session.add(Note(text=SECRET))
+    session.flush()
+
+
+@mysql_in_ci("app")
+@pytest.mark.parametrize("way", ["plain", "wrapped", "rejected", "step"])
+def test_a_failed_statement_leaves_no_parameter(app, caplog, way):
+    @app.task(max_attempts=1, atomic=False)
+    def connect(session: Session) -> None:
+        if way == "step":
+            steps.run("add", add_secret, session)
+        try:
+            add_secret(session)
+        except DBAPIError as error:
+            if way == "wrapped":
+                raise RuntimeError("cannot connect the account") from error
+            if way == "rejected":
+                raise qstore.Reject(str(error)) from error
+            raise
+
+    with app.sessions.begin() as session:
+        add_secret(session)
+        connect.send(session)
+    app.drain()
+
+    [reason] = app.reasons()
+    assert "INSERT INTO notes" in reason
+    assert "INSERT INTO notes" in caplog.text
+    assert SECRET not in caplog.text
+    assert [stored for stored in stored_texts(app) if SECRET in stored] == []
+
+
+def test_a_handler_that_formats_the_exception_itself_gets_no_parameters(app):
+    formatted = []
+    errors = []
+
+    class Formatting(logging.Handler):
+        def emit(self, record):
+            if record.exc_info:
+                errors.append(record.exc_info[1])
+                formatted.append(str(record.exc_info[1]))
+
+    @app.task(max_attempts=1)
+    def fail(session: Session) -> None:
+        session.execute(text("SELECT :token FROM missing"), {"token": SECRET})
+
+    fail.send(app.engine)
+    logger = logging.getLogger("qstore.worker")
+    logger.addHandler(handler := Formatting())
+    try:
+        app.drain()
+    finally:
+        logger.removeHandler(handler)
+
+    [message] = formatted
+    assert SECRET not in message
+    assert SECRET in str(errors[0])  # the application's exception is as it was
+
+
+def test_a_validation_in_a_task_leaves_no_input(app, caplog):
+    @app.task(max_attempts=1)
+    def log_in(fields: dict[str, str]) -> None:
+        LoginWithUser.model_validate(fields)
+
+    log_in.send(app.engine, {"password": SECRET})
+    app.drain()
+
+    assert "Field required" in app.reasons()[0]
+    assert SECRET not in caplog.text
+    assert [stored for stored in stored_texts(app) if SECRET in stored] == []
+
+
+def test_an_error_of_a_value_names_its_problem_without_the_value(app):
+    kv = app.tasks.stores.localkv(app.engine)
+    kv.typed(Login).put("ada", Login(password=SECRET))
+
+    @app.task()
+    def log_in(login: LoginWithUser) -> None: ...
+
+    with pytest.raises(qstore.UndecodableValue, match="user: Field required") as read:
+        kv.typed(LoginWithUser).get("ada")
+    with pytest.raises(qstore.InvalidInput, match="user: Field required") as sent:
+        log_in.send(app.engine, {"password": SECRET})
+    assert SECRET not in printed(read.value)
+    assert SECRET not in printed(sent.value)
+
+
+@mysql_in_ci("app")
+def test_a_failed_statement_of_qstore_prints_no_payload(app):
+    record = app.recorder()
+    messages = app.tasks.stores.queue("default").Message.__table__
+    with refusing(app.engine, "INSERT", messages), app.sessions() as session, pytest.raises(DBAPIError) as refused:
+        record.send(session, SECRET)
+    assert SECRET not in printed(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        ("DETAIL:  Key (email)=(a\nb) already exists.\n[SQL: x]", "DETAIL:  Key (email)=hidden\n[SQL: x]"),
+        ("DETAIL:  Failing row contains (1, a).\n", "DETAIL:  Failing row contains hidden\n"),
+        ('DETAIL:  Token "a" is invalid.\nHINT:  Quote it.', "DETAIL:  hidden\nHINT:  Quote it."),
+        ("(1062, \"Duplicate entry 'a' for key 'email'\")", "(1062, \"Duplicate entry hidden for key 'email'\")"),
+        (
+            "[input_value={'a': 1}, input_type=dict]",
+            "[input_value=hidden, input_type=dict]",
+        ),
+    ],
+)
+def test_the_rest_of_a_message_stays(message, expected):
+    assert without_values(message) == expected
