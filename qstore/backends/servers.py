@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from sqlalchemy import URL, Engine
 
+from qstore.backends.database.mounted_pools import opened_by_qstore
 from qstore.backends.database.pool_line import FIXED_POOL
 from qstore.backends.mysql import engine as mysql
 from qstore.backends.postgresql import engine as postgresql
@@ -29,6 +30,7 @@ def create(url: URL, *, read_only: bool, for_store: bool = False, pool_size: int
     pool = {} if pool_size is None else {"pool_size": pool_size, "max_overflow": 0}
     create_engine = mysql.create if url.get_backend_name() in MYSQL else postgresql.create
     engine = create_engine(url, read_only=read_only, for_store=for_store, **pool)
+    opened_by_qstore.add(engine.dialect)
     if pool_size is not None:
         engine.update_execution_options(**{FIXED_POOL: True})
     return engine
@@ -37,4 +39,6 @@ def create(url: URL, *, read_only: bool, for_store: bool = False, pool_size: int
 def create_async(url: URL, *, read_only: bool, for_store: bool = False) -> AsyncEngine:
     """As `create`, with an async driver."""
     create_engine = mysql.create_async if url.get_backend_name() in MYSQL else postgresql.create_async
-    return create_engine(url, read_only=read_only, for_store=for_store)
+    engine = create_engine(url, read_only=read_only, for_store=for_store)
+    opened_by_qstore.add(engine.dialect)
+    return engine

@@ -1,7 +1,8 @@
 """A small pool beside an application's engine, for short writes that must not wait for the application's connections.
 
 The locks of an engine share it for their renewals and releases, so the number of connections does not grow with them.
-If the server refuses this pool a new connection, a write takes an idle connection of the application's pool.
+If the server refuses this pool a new connection, a write takes an idle connection of the repositories' pool, or of the
+application's pool.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from sqlalchemy import Engine, Pool, QueuePool, event
 
 from qstore.backends.backend import backend_of
 from qstore.backends.database.cancellation import finish_if_cancelled
-from qstore.backends.database.error_kinds import has_failed_to_connect
+from qstore.backends.database.mounted_pools import after_refusal
 from qstore.compat.sqlalchemy import greenlet_spawn, original_engine
 from qstore.repository.base import AsyncRepository, Repository
 from qstore.repository.connections import engine_behind, needs_dedicated_pool, on_engine
@@ -26,9 +27,6 @@ from qstore.repository.connections import engine_behind, needs_dedicated_pool, o
 R = TypeVar("R")
 
 MOST_CONNECTIONS = 3
-
-LONGEST_REFUSAL = 2.0
-"""Seconds within which a server refuses a connection. A later error is a timeout, so open connections can hang too."""
 
 _Scope = tuple[Engine, int, asyncio.AbstractEventLoop | None]
 """The engine of a pool, and the process and the event loop in which its connections work."""
@@ -110,9 +108,10 @@ class PoolShare:
                 try:
                     return operation(turn.repository)
                 except Exception as error:
-                    if not self._can_use_application_pool(error, started_at):
+                    on_idle_connection = self._after_refusal(error, started_at)
+                    if on_idle_connection is None:
                         raise
-                return operation(self._repository)
+                return operation(on_idle_connection)
         finally:
             must_close = turn.shared.leave(turn)
             if must_close:
@@ -129,23 +128,19 @@ class PoolShare:
                 try:
                     return await operation(turn.repository)
                 except Exception as error:
-                    if not self._can_use_application_pool(error, started_at):
+                    on_idle_connection = self._after_refusal(error, started_at)
+                    if on_idle_connection is None:
                         raise
-                return await operation(self._repository)
+                return await operation(on_idle_connection)
         finally:
             must_close = turn.shared.leave(turn)
             if must_close:
                 await finish_if_cancelled(greenlet_spawn(turn.shared.pool.dispose))
 
-    def _can_use_application_pool(self, error: Exception, started_at: float) -> bool:
-        """Whether the server has refused a new connection, as at its limit, and the application has an idle one.
-
-        A write never waits for the application's pool, because the lock's owner can hold its only connection.
-        """
-        is_refused = has_failed_to_connect(error) and time.monotonic() - started_at < LONGEST_REFUSAL
-        pool = engine_behind(self._repository).pool
-        has_idle_connection = isinstance(pool, QueuePool) and pool.checkedin() > 0
-        return is_refused and has_idle_connection
+    def _after_refusal(self, error: Exception, started_at: float) -> Any:
+        """Return the repository on a pool with an idle connection, or None. See `after_refusal`."""
+        engine = after_refusal(engine_behind(self._repository), error, started_at)
+        return None if engine is None else on_engine(self._repository, engine)
 
     def _begin_turn(self, *, is_last: bool) -> _Turn:
         turn = _Turn(self._repository, self._kept_open)

@@ -10,8 +10,8 @@ from sqlalchemy import create_engine, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import AsyncLocalKvRepository, LocalKvRepository, LockLost
+from qstore.backends.database import mounted_pools
 from qstore.localkv.lock_state import Hold
-from qstore.repository import shared_pools
 from tests.support import mysql, postgres
 from tests.support.awaiting import EventLoop
 from tests.support.conditions import wait_until
@@ -57,7 +57,7 @@ def account_with_one_connection(url, driver):
 @pytest.fixture
 def application(kv_url, driver, monkeypatch):
     """An application whose pool has the only connection that the server allows. Its functions need no `await`."""
-    monkeypatch.setattr(shared_pools, "LONGEST_REFUSAL", 3600)
+    monkeypatch.setattr(mounted_pools, "LONGEST_REFUSAL", 3600)
     pool = {"pool_size": 1, "max_overflow": 0}
     with account_with_one_connection(make_url(kv_url), driver) as url:
         if not url.get_dialect().is_async:
@@ -108,7 +108,7 @@ def test_a_release_does_not_wait_for_a_busy_pool_of_the_application(application,
 
 @each_driver
 def test_a_release_leaves_the_pool_of_the_application_alone_if_the_server_is_silent(application, kv, monkeypatch):
-    monkeypatch.setattr(shared_pools, "LONGEST_REFUSAL", 0)
+    monkeypatch.setattr(mounted_pools, "LONGEST_REFUSAL", 0)
     with application.kv.lock("report"):
         pass
     assert kv.exists(KEY)

@@ -121,15 +121,6 @@ def test_the_release_of_an_async_lock_does_not_rely_on_an_idle_connection_of_the
     asyncio.run(use_locks())
 
 
-def test_an_exhausted_pool_names_the_cause_and_the_remedy(kv_url):
-    with (
-        disposed(create_engine(kv_url, pool_size=1, max_overflow=0, pool_timeout=0.01)) as engine,
-        engine.connect(),
-        pytest.raises(StoreBusy, match=r"a second one from the same pool.*an engine of its own"),
-    ):
-        LocalKvRepository(engine).get("key")
-
-
 @pytest.mark.parametrize("kv_url", [POSTGRESQL], indirect=True)
 def test_the_pool_of_locks_does_not_keep_a_dropped_engine_alive(kv_url):
     engine, connections = create_engine(kv_url), []

@@ -38,7 +38,8 @@ class SidePool:
     def engine_like(self, engine: Engine) -> SideEngine:
         """Return an engine on this pool that is otherwise the given engine."""
         engine = application_engine(engine)
-        side = object.__new__(_side_class(type(engine)))
+        engine_class: type = type(engine)
+        side = object.__new__(_side_class(engine_class))
         side.__dict__ = engine.__dict__
         side.application = engine
         side.side_pool = self
@@ -54,6 +55,12 @@ class SidePool:
     def connect(self, engine: Engine) -> PoolProxiedConnection:  # noqa: ARG002  a subclass needs the engine
         """Check out a connection for the application's engine, or for one of its copies."""
         return self.pool.connect()
+
+    def dispose(self, *, close: bool = True) -> None:
+        """Close the idle connections, and drop the pool with those that are in use, as `Engine.dispose` does."""
+        if close:
+            self.pool.dispose()
+        self.pool = self.pool.recreate()
 
 
 class TwinPool(SidePool):
@@ -135,9 +142,7 @@ class SideEngine(EngineOnOtherPool):
     @override
     def dispose(self, close: bool = True) -> None:
         """Unlike `Engine.dispose`, this does not tell the application's listeners that their engine is disposed of."""
-        if close:
-            self.pool.dispose()
-        self.pool = self.pool.recreate()
+        self.side_pool.dispose(close=close)
 
 
 @cache

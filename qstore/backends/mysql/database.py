@@ -16,14 +16,23 @@ from typing_extensions import override
 from qstore.backends.database.database import EngineDatabase, Undo
 from qstore.backends.database.engine_watcher import EngineWatcher
 from qstore.backends.database.error_kinds import ERRORS, is_server_conflict
+from qstore.backends.database.mounted_pools import on_mounted_pool
 from qstore.backends.database.retries import RETRY_DELAYS, sleep
+from qstore.backends.database.side_pools import SidePool
 from qstore.backends.database.silence import end_silent_pings
 from qstore.backends.database.transaction import Cleanup, Row, StoreContext, Transaction
-from qstore.backends.mysql.engine import connected, is_prepared, note_answer, seems_alive
+from qstore.backends.mysql.engine import (
+    commits_by_itself,
+    connected,
+    has_own_settings,
+    new_mounted_pool,
+    note_answer,
+    seems_alive,
+)
 from qstore.backends.mysql.lost_connections import RunningConnections
 from qstore.backends.mysql.settings import own_settings, uses_autocommit
 from qstore.backends.mysql.transaction import MySQLTransaction
-from qstore.compat.sqlalchemy import guard_level_changes, replace_connections
+from qstore.compat.sqlalchemy import guard_level_changes, replace_connections, skip_rollback
 from qstore.errors import QstoreError
 
 Ts = TypeVarTuple("Ts")
@@ -79,7 +88,6 @@ class MySQLEngineDatabase(EngineDatabase):
 
     def __init__(self, engine: Engine, context: StoreContext) -> None:
         super().__init__(engine, context.quoted_for(engine.name))
-        self._is_prepared = is_prepared(engine)
         self._running = RunningConnections()
         if "isolation_level" in engine.get_execution_options():
             guard_level_changes(engine.dialect)
@@ -96,13 +104,24 @@ class MySQLEngineDatabase(EngineDatabase):
     @override
     def write(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: Undo[R] | None = None) -> R:
         result = self._run(operation, args, undo, self._try_write)
-        if self.watcher.has_calls:  # the calls that wait in this process need not wait for the next poll
-            self.watcher.wake()
+        self._wake_waiting_calls()
+        return result
+
+    @override
+    def insert_row(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        result = self.write_statement(operation, *args)
+        self._wake_waiting_calls()
         return result
 
     @override
     def write_statement(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
-        return self._run(operation, args, None, self._try_statement if self._is_prepared else self._try_write)
+        return self._run(operation, args, None, self._try_statement)
+
+    def _wake_waiting_calls(self) -> None:
+        """The calls that wait in this process need not wait for the next poll."""
+        watcher = self.watcher
+        if watcher.has_calls:
+            watcher.wake()
 
     @override
     def end_silent_calls(self, seconds: float) -> int:
@@ -113,11 +132,16 @@ class MySQLEngineDatabase(EngineDatabase):
         return ended
 
     @override
-    def _connect(self) -> Connection:
-        return self._from_pool(connected, self._engine)
+    def _new_mounted_pool(self, engine: Engine) -> SidePool:
+        return new_mounted_pool(engine)
+
+    @override
+    def _connect_to(self, engine: Engine) -> Connection:
+        return connected(engine)
 
     @override
     def _replace_connections(self) -> None:
+        replace_connections(on_mounted_pool(self._engine, new_mounted_pool))
         replace_connections(self._engine)
 
     def _run(
@@ -156,8 +180,9 @@ class MySQLEngineDatabase(EngineDatabase):
     ) -> None:
         with self._turn(), self._connect() as connection, self._running.tracking(connection):
             run_once(connection, attempt, lambda tx: operation(tx, *args))
-            if self._is_prepared:
+            if commits_by_itself(connection):
                 note_answer(connection)
+                skip_rollback(connection)
 
     def _try_read(self, connection: Connection, attempt: _Try[R], operation: Callable[[Transaction], R]) -> None:
         attempt.run(operation, MySQLTransaction(connection, self.context, is_own=True))
@@ -172,7 +197,7 @@ class MySQLEngineDatabase(EngineDatabase):
 
     def _try_statement(self, connection: Connection, attempt: _Try[R], operation: Callable[[Transaction], R]) -> None:
         # A transaction can be repeated if the connection turns out to be closed.
-        if not (uses_autocommit(connection) and seems_alive(connection)):
+        if not (commits_by_itself(connection) and seems_alive(connection)):
             self._try_write(connection, attempt, operation)
             return
         attempt.may_be_committed = True
@@ -204,7 +229,7 @@ def _is_repeatable(error: Exception, attempt: _Try[Any]) -> bool:
 @contextmanager
 def _writing(connection: Connection) -> Iterator[None]:
     """Begin a READ COMMITTED transaction, which locks no gaps and has no snapshot. Roll it back after an error."""
-    with own_settings(connection, is_prepared=is_prepared(connection.engine)):
+    with own_settings(connection, is_prepared=has_own_settings(connection.engine)):
         if uses_autocommit(connection):
             connection.exec_driver_sql("START TRANSACTION")
         try:

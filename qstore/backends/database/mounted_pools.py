@@ -1,0 +1,102 @@
+"""The pool that the repositories on an application's engine share, beside the engine's own pool.
+
+A request keeps a connection of the engine for its session. If its repositories needed a second one from the same pool,
+a burst of requests would wait for each other until the pool times out.
+
+The pool belongs to the engine's pool, and ends with it. So whatever the application does for a fork or for another
+event loop, such as `engine.dispose(close=False)`, applies to both pools.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from weakref import WeakSet
+
+from sqlalchemy import Dialect, Engine, Pool, QueuePool
+
+from qstore.backends.database.error_kinds import has_failed_to_connect
+from qstore.backends.database.errors import opened_path
+from qstore.backends.database.side_pools import SideEngine, SidePool, with_pool
+
+LONGEST_REFUSAL = 2.0
+"""Seconds within which a server refuses a connection. A later error is a timeout, so open connections can hang too."""
+
+opened_by_qstore: WeakSet[Dialect] = WeakSet()
+"""The dialects of the engines that qstore has created for a server. Their repositories use the engine's pool."""
+
+_POOLS = "_qstore_mounted_pools"
+"""The attribute of an application's pool with its `_MountedPools`."""
+
+_ENGINE = "_qstore_on_mounted_pool"
+
+
+class _MountedPools:
+    """The pool of each process beside one pool of the application. A forked child leaves its parent's pool alone."""
+
+    def __init__(self, application_pool: Pool) -> None:
+        self.of_processes: dict[int, SidePool] = {}
+        self._dispose_application_pool = application_pool.dispose
+
+    def dispose(self) -> None:
+        """Close the idle connections of both pools. This replaces the method of the application's pool.
+
+        A listener of `engine_disposed` would slow down each statement of the engine, and cannot see `close=False`.
+        """
+        try:
+            self._dispose_application_pool()
+        finally:
+            mounted = self.of_processes.pop(os.getpid(), None)
+            if mounted is not None:
+                mounted.dispose()
+
+
+def on_mounted_pool(engine: Engine, new_pool: Callable[[Engine], SidePool]) -> Engine:
+    """Return the engine whose pool has the connections for the repositories of an engine. This does not connect."""
+    mounted = _mounted_pool(engine)
+    if mounted is None:
+        if not _needs_second_pool(engine):
+            return engine
+        pool = engine.pool
+        pools: _MountedPools = vars(pool).setdefault(_POOLS, _MountedPools(pool))
+        vars(pool)["dispose"] = pools.dispose
+        mounted = pools.of_processes.setdefault(os.getpid(), new_pool(engine))
+    return mounted.remembered_engine_like(engine, _ENGINE)
+
+
+def after_refusal(engine: Engine, error: Exception, started_at: float) -> Engine | None:
+    """If the server has refused a new connection, as at its limit, return an engine whose pool has an idle one.
+
+    Nothing may wait for the application's pool, because the caller can hold its only connection.
+    """
+    is_refused = has_failed_to_connect(error) and time.monotonic() - started_at < LONGEST_REFUSAL
+    if not is_refused:
+        return None
+    mounted = _mounted_pool(engine)
+    if mounted is not None and _has_idle_connection(mounted.pool):
+        return mounted.remembered_engine_like(engine, _ENGINE)
+    if not _has_idle_connection(engine.pool):
+        return None
+    return engine if isinstance(engine, SideEngine) else with_pool(engine, engine.pool)
+
+
+def _mounted_pool(engine: Engine) -> SidePool | None:
+    pools: _MountedPools | None = vars(engine.pool).get(_POOLS)
+    if pools is None or isinstance(engine, SideEngine):
+        return None
+    return pools.of_processes.get(os.getpid())
+
+
+def _has_idle_connection(pool: Pool) -> bool:
+    return isinstance(pool, QueuePool) and pool.checkedin() > 0
+
+
+def _needs_second_pool(engine: Engine) -> bool:
+    """Whether the application's sessions can use up the engine's pool, and other connections have the same database."""
+    if isinstance(engine, SideEngine) or engine.dialect in opened_by_qstore or not isinstance(engine.pool, QueuePool):
+        return False
+    if engine.name != "sqlite":
+        return True
+    is_in_memory = ":memory:" in (engine.url.database or "") or engine.url.query.get("mode") == "memory"
+    return not is_in_memory and opened_path(engine) is None

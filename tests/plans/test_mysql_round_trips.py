@@ -1,0 +1,94 @@
+"""The round trips of the stores on an application's engine for MySQL or MariaDB, as the server counts them."""
+
+from contextlib import closing
+
+import pytest
+from sqlalchemy import MetaData, create_engine
+from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
+
+import qstore
+from qstore.backends.database.mounted_pools import on_mounted_pool
+from qstore.backends.database.side_pools import TwinPool
+from tests.support import mysql
+from tests.support.awaiting import EventLoop
+from tests.support.situations import disposed
+
+pytestmark = [pytest.mark.mysql, pytest.mark.slow]
+
+stores = qstore.mount(MetaData())
+EVENT = qstore.Event(kind="placed")
+QUESTIONS = "SHOW SESSION STATUS LIKE 'Questions'"
+
+ROUND_TRIPS = {"put": 1, "get": 1, "increment": 1, "send, receive, ack": 6, "publish, claim, ack": 16}
+
+
+def counted(questions, kv, queue, transport):
+    """Return the lowest of several counts. A clean-up follows some operations, and a pause costs a transaction."""
+
+    def use_localqueue():
+        queue.send("text")
+        queue.ack(queue.receive()[0])
+
+    def use_transport():
+        transport.publish("group", EVENT)
+        transport.ack(transport.claim("worker"))
+
+    def count(call):
+        before = questions()
+        call()
+        return questions() - before - 1
+
+    calls = {
+        "put": lambda: kv.put("key", b"value"),
+        "get": lambda: kv.get("key"),
+        "increment": lambda: kv.increment("count"),
+        "send, receive, ack": use_localqueue,
+        "publish, claim, ack": use_transport,
+    }
+    return {name: min(count(call) for _ in range(6)) for name, call in calls.items()}
+
+
+def questions_on(connection):
+    """Return the statements that a session has got. The driver's cursor needs no ROLLBACK, which would count."""
+    with closing(connection.connection.cursor()) as cursor:
+        cursor.execute(QUESTIONS)
+        return int(cursor.fetchone()[1])
+
+
+@pytest.fixture
+def url():
+    url = mysql.database()
+    yield url
+    mysql.reuse(url)
+
+
+@pytest.mark.parametrize("options", [{}, {"isolation_level": "READ COMMITTED"}], ids=str)
+def test_round_trips(url, options):
+    with disposed(create_engine(url)) as original:
+        engine = original.execution_options(**options)
+        stores.localkv(engine).get("key")
+
+        def questions():
+            with on_mounted_pool(engine, TwinPool).connect() as connection:
+                return questions_on(connection)
+
+        found = counted(questions, stores.localkv(engine), stores.localqueue(engine), stores.transport(engine))
+    assert found == ROUND_TRIPS
+
+
+@pytest.mark.parametrize("driver", ["asyncmy", "aiomysql"])
+def test_async_round_trips(url, driver):
+    engine = create_async_engine(mysql.with_driver(url, driver))
+
+    async def questions():
+        async with AsyncEngine(on_mounted_pool(engine.sync_engine, TwinPool)).connect() as connection:
+            return await connection.run_sync(questions_on)
+
+    with closing(EventLoop()) as loop:
+        kv, queue, transport = map(
+            loop.sync, (stores.localkv(engine), stores.localqueue(engine), stores.transport(engine))
+        )
+        kv.get("key")
+        found = counted(lambda: loop.run(questions()), kv, queue, transport)
+        loop.run(engine.dispose())
+    assert found == ROUND_TRIPS
