@@ -27,6 +27,8 @@ class Checkups:
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._last: tuple[list[Problem], float] | None = None
+        self._changes = 0
+        """How often an operator has changed something. A run that began before a change is outdated."""
 
     def latest(self) -> Checkup | None:
         """Return the last result, and start another run if it is old."""
@@ -39,6 +41,12 @@ class Checkups:
                 self._thread.start()
         return checkup
 
+    def refresh(self) -> None:
+        """Forget the last result after an operator's action. The next request starts a run."""
+        with self._lock:
+            self._changes += 1
+            self._last = None
+
     def wait(self, timeout: float | None) -> None:
         """Wait until the current run has ended."""
         with self._lock:
@@ -47,10 +55,18 @@ class Checkups:
             thread.join(timeout)
 
     def _run(self) -> None:
+        while True:
+            changes = self._changes
+            findings = self._examine()
+            with self._lock:
+                if changes == self._changes:
+                    self._last = findings, time.monotonic()
+                    return
+
+    def _examine(self) -> list[Problem]:
         try:
-            findings = self._source.run(lambda target: examine(target, naming=self._source.naming))
+            return self._source.run(lambda target: examine(target, naming=self._source.naming))
         except Exception as error:  # noqa: BLE001  it becomes a finding
             _log.exception("doctor has failed")
             sentence = f"the checks have failed: {hide_passwords(in_one_line(error))}"
-            findings = [Problem("cannot be checked", sentence, command="doctor PLACE", subject="doctor")]
-        self._last = findings, time.monotonic()
+            return [Problem("cannot be checked", sentence, command="doctor PLACE", subject="doctor")]
