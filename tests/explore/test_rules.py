@@ -7,7 +7,7 @@ import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import MetaData, create_engine
 from sqlalchemy.orm import DeclarativeBase, sessionmaker
 
 import qstore
@@ -191,3 +191,37 @@ def test_the_failures_before_a_wait_of_a_workflow_are_healed(empty_engine, queue
     tasks.worker(sessionmaker(empty_engine)).drain()
     findings = found(empty_engine)
     assert (findings["failures"].is_hint, "failing" in findings) == (True, False)
+
+
+def tasks_from(seconds_ago, engine):
+    """Return tasks whose clock is behind, and one task for each kind of queue, with a rate limit."""
+    metadata = MetaData()
+    tasks = qstore.Tasks(metadata, ordered_queues=["accounts"], clock=lambda: time.time() - seconds_ago)
+    limit = qstore.Limit(rate=1, period=20)
+
+    @tasks.task(limit=limit)
+    def default(customer: str) -> None: ...
+
+    @tasks.task(queue="accounts", group="customer", limit=limit)
+    def accounts(customer: str) -> None: ...
+
+    metadata.create_all(engine)
+    return tasks, {"default": default, "accounts": accounts}
+
+
+@pytest.mark.parametrize("queue", ["default", "accounts"])
+@pytest.mark.parametrize(("waited", "kinds"), [(10, set()), (90, {"no worker"})])
+def test_calls_that_have_never_had_a_worker_are_a_problem_after_a_minute(engine, queue, waited, kinds):
+    _, task_of = tasks_from(waited, engine)
+    task_of[queue].send(engine, "ada")
+    assert found(engine).keys() == kinds
+
+
+@pytest.mark.parametrize("queue", ["default", "accounts"])
+def test_calls_behind_a_limit_need_a_worker_too(engine, queue):
+    tasks, task_of = tasks_from(2 * HOUR, engine)
+    task_of[queue].send_many(engine, [{"customer": name} for name in "abc"])
+    tasks.worker(sessionmaker(engine)).drain()
+    problems = found(engine)
+    assert problems.keys() == {"no worker"}
+    assert "2 calls wait for a limit, and " in problems["no worker"].sentence
