@@ -62,8 +62,11 @@ def record(engine: Engine) -> dict[str, str]:
             statements.append(laid_out(statement))
 
     recorded = {}
-    # The highest draw starts no clean-up.
-    with mock.patch("random.random", return_value=1), mock.patch("qstore.localkv.sweep.draw", return_value=1):
+    with (
+        mock.patch("random.random", return_value=1),  # the highest draw starts no clean-up
+        mock.patch("qstore.localkv.sweep.draw", return_value=1),
+        mock.patch("qstore.backends.mysql.database.seems_alive", return_value=True),  # also on a stalled machine
+    ):
         for heading in run_operations(engine):
             if heading is not None:
                 recorded[heading] = "\n".join(statements)

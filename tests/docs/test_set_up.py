@@ -74,14 +74,13 @@ def test_sync_requests(load, page):
         list(threads.map(request, range(REQUESTS)))
     assert sorted(entry.value for entry in news.subscribe(after=0, wait=0)) == list(range(REQUESTS))
     database.engine.dispose()
-    guide.kv_engine.dispose()
 
 
 def test_async_requests(load):
     pytest.importorskip("fastapi", reason="the extra test-all contains it")
     chat = load("topics.md", "qstore.Tasks(", "chat")
     guide = load("topics.md", "FastAPI()", "sse_chat")
-    kv = chat.stores.localkv(guide.kv_engine)
+    kv = chat.stores.localkv(guide.engine)
     arrivals = count()
     pool_is_exhausted = asyncio.Barrier(POOL)
 
@@ -101,7 +100,6 @@ def test_async_requests(load):
         await asyncio.gather(*map(request, range(REQUESTS)))
         numbers = [entry.value.id async for entry in guide.room.subscribe(after=after, wait=0)]
         await guide.engine.dispose()
-        await guide.kv_engine.dispose()
         return numbers
 
     assert sorted(asyncio.run(burst())) == list(range(REQUESTS))

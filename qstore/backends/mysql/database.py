@@ -82,7 +82,7 @@ class _Try(Generic[R]):
 
 
 class MySQLEngineDatabase(EngineDatabase):
-    """Runs the statements on connections of the engine's pool."""
+    """Runs the statements on the connections that `on_mounted_pool` chooses."""
 
     dialect = "mysql"
 
