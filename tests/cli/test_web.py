@@ -64,13 +64,15 @@ def test_with_a_password_each_request_needs_it_and_a_known_host(tmp_path: Path) 
         assert call(app, "/", basic("ann:pä:ss") | {"Host": "other.example"}).status_code == 400
 
 
-def test_each_request_needs_the_token_and_its_address_leaves_a_cookie(tmp_path: Path) -> None:
+def test_each_page_needs_the_token_and_its_address_leaves_a_cookie(tmp_path: Path) -> None:
     host = {"Host": "127.0.0.1:8765"}
     with closing(web.application(str(tmp_path), host="127.0.0.1", token="right", allow_changes=True)) as app:
-        for address in ("/", "/static/style.css", "/?token=", "/?token=wrong", "/?token=%C3%A4"):
+        for address in ("/", "/calls", "/?token=", "/?token=wrong", "/?token=%C3%A4"):
             refusal = call(app, address, host)
             assert refusal.status_code == 403, address
             assert "Set-Cookie" not in refusal.headers
+        assert call(app, "/static/style.css", host).status_code == 200
+        assert call(app, "/static/../calls", host).status_code == 404
         assert call(app, "/", host | {"Cookie": "qstore-token-8765=wrong"}).status_code == 403
         assert act(app, "pause", "localqueue", SAME_ORIGIN | host).status_code == 403
 
