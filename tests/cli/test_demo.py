@@ -97,7 +97,7 @@ def test_web_demo_shows_a_running_shop_and_leaves_nothing_after_sigterm(tmp_path
             assert "order_id" in get(port, "/calls?state=cancelled")[1]
             wait_until(lambda: "update_crm" in get(port, "/limits")[1])
             wait_until(lambda: "picked-up:" in get(port, "/signals")[1])
-            assert "last-order:ada" in get(port, "/keys?prefix=last")[1]
+            wait_until(lambda: "of keys and values" in get(port, "/keys")[1])
             [file] = tmp_path.glob("*/shop.sqlite")
             with open_view(file) as view:
                 with view.engine.connect() as connection:

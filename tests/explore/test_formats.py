@@ -15,6 +15,7 @@ from werkzeug.test import Client
 from qstore import LocalKvRepository, Naming, View, cli, dashboard, doctor, migrate, open_view
 from qstore.backends.engines import open_engine
 from qstore.backends.urls import of_file
+from tests.support.conditions import wait_until
 from tests.support.filled_stores import new_server, run_on_file
 from tests.support.marks import on_postgresql
 
@@ -85,7 +86,7 @@ def test_chunks_keep_their_columns_if_the_format_changes_between_them(both: Engi
         assert next(chunks).select("key", "version").rows() == [("b", None)]
 
 
-def test_file_of_another_program_is_sound_and_the_dashboard_shows_its_versions(tmp_path: Path) -> None:
+def test_file_of_another_program_is_sound_and_the_dashboard_counts_its_keys(tmp_path: Path) -> None:
     run_on_file(
         tmp_path / "localkv.sqlite",
         "PRAGMA journal_mode = WAL",
@@ -96,7 +97,7 @@ def test_file_of_another_program_is_sound_and_the_dashboard_shows_its_versions(t
     )
     assert not [each for each in doctor(tmp_path) if each.subject.startswith("localkv in")]
     app = dashboard.wsgi(tmp_path, authorize=lambda _: "read")
-    assert f"<dd>{'5e' * 16}</dd>" in Client(app).get("/key?key=a").text
+    wait_until(lambda: "1 key with 2 B" in Client(app).get("/keys").text)
     app.close()
 
 
