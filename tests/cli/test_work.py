@@ -266,6 +266,34 @@ def test_function_may_return_the_worker(tmp_path: Path, place: str, name: str) -
     assert "no such order" in done.stderr
 
 
+LOGGING_TASK = """
+import logging
+from sqlalchemy import MetaData, create_engine
+from sqlalchemy.orm import sessionmaker
+from qstore import Tasks
+
+metadata, engine = MetaData(), create_engine("sqlite:///shop.db")
+tasks = Tasks(metadata)
+
+@tasks.task
+def restock(product: str) -> None:
+    logging.getLogger("shop").info("%s is sold out", product)
+    worker.stop()
+
+metadata.create_all(engine)
+restock.send(engine, "tea")
+worker = tasks.worker(sessionmaker(engine))
+"""
+
+
+def test_a_line_of_a_task_has_the_task_and_the_ref(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(LOGGING_TASK)
+    done = run("-m", "qstore", "work", "shop:worker", cwd=tmp_path, warnings_as="default")
+    assert done.returncode == 0, done.stderr
+    assert "INFO shop [restock default:1]: tea is sold out" in done.stderr
+    assert "INFO qstore.worker: started worker" in done.stderr
+
+
 @pytest.mark.parametrize(
     "code",
     [
