@@ -18,6 +18,7 @@ from sqlalchemy import inspect, or_, select
 
 from qstore.activity import ActivityRepository
 from qstore.calls import search, trail
+from qstore.calls.batch_progress import progress_of_dependencies
 from qstore.calls.causes import BY_CANCEL, Cause, cause_key
 from qstore.calls.filter import CallFilter, nested_name_error
 from qstore.calls.origins import Origin, SentCall, decode_sent
@@ -78,6 +79,16 @@ class CallReader:
     def status(self, ref: str) -> CallStatus | None:
         """Return what is known about a call, or None."""
         return next(iter(self.statuses([ref])), None)
+
+    def status_with_dependencies(self, ref: str) -> CallStatus | None:
+        """As `status`, but the `progress` of a call that waits for other calls says how many have ended."""
+        call = self.status(ref)
+        if call is None or call.waits_for is None:
+            return call
+        queue = self._queues[call.queue]
+        beside = (other for other in self._queues.values() if other.bind is queue.bind and other.mount == queue.mount)
+        queues = {stored_name(other): other for other in beside}
+        return replace(call, progress=progress_of_dependencies(queue, call.id, queues))
 
     def statuses(self, refs: Iterable[str]) -> list[CallStatus]:
         """Return the status of each of these calls that is known."""

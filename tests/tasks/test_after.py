@@ -30,7 +30,7 @@ def test_a_call_starts_after_those_of_all_queues_and_sees_their_rows(each_app):
         sent = publish.options(after=calls).send(session)
     assert app.drain() == 2
     status = app.tasks.status(app.engine, sent)
-    assert (status.state, status.waits_for) == ("queued", f"the call {calls[0].ref}, and up to 1 more")
+    assert (status.state, status.waits_for) == ("queued", f"the call {calls[0].ref}, one of 3")
     app.queue("reports").release(sent.id)
     assert (app.drain(), app.tasks.retry_all(app.engine, task=publish)) == (0, 0)
 
