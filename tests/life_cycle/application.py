@@ -60,13 +60,14 @@ class Release:
         self.name, self.database, self.reports, self.queues = name, database, reports, queues
         unordered = [each for each in queues if each != ORDERED]
         self.tasks = qstore.Tasks(MetaData(), queues=unordered, ordered_queues=[ORDERED], clock=database.tasks_clock)
-        self._request: Any = type("Request", (declarative_base(),), {"__table__": REQUESTS})
+        requests = REQUESTS.to_metadata(MetaData())  # the watches of other releases would refuse its INSERT
+        self._request: Any = type("Request", (declarative_base(),), {"__table__": requests})
         self._options: dict[int, Any] = {}
         for definition in definitions:
             task = self.tasks.task(
                 self._function(definition), name=definition.name, strict_replay=is_strict, **definition.options
             )
-            where = REQUESTS.c.task == task.name
+            where = requests.c.task == task.name
             self.tasks.on(
                 self._request, created=True, where=where, options=lambda number, owner: self._options[number]
             )(task)
