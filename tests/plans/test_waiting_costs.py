@@ -17,6 +17,7 @@ from qstore.calls.stored import CallId
 from qstore.repository.connections import awaiting
 from qstore.tasks.running import candidates, scans
 from qstore.tasks.running.admission import Admission
+from qstore.tasks.running.backlog import Backlog
 from qstore.tasks.running.waking import Waker
 from qstore.tasks.steps.interruptions import Park
 from tests.support.databases import empty_database, for_worker
@@ -96,7 +97,7 @@ class Application:
         [message] = self.tasks.stores.localqueue(connection, name="default").receive(visibility_timeout=600)
         [call] = stores.calls("default", [message.id])
         self.claimed = message
-        admission = Admission(self.tasks, stores, Waker(self.tasks))
+        admission = Admission(self.tasks, stores, Waker(self.tasks), Backlog("default"))
         return message, admission.enter(task, call, math.inf, lambda write: write(awaiting))
 
     def park(self, connection, task):

@@ -18,6 +18,7 @@ from qstore.errors import StoreBusy
 from qstore.localqueue import LocalQueueRepository
 from qstore.tasks.running import waking
 from qstore.tasks.running.admission import Admission
+from qstore.tasks.running.backlog import Backlog
 from tests.support.conditions import wait_until
 from tests.support.databases import empty_database, for_worker
 from tests.support.marks import MYSQL, POSTGRESQL
@@ -169,7 +170,7 @@ def test_the_log_names_a_lost_connection_plainly(app, monkeypatch, caplog):
 def test_one_worker_at_a_time_parks_the_backlog_of_a_queue(app, monkeypatch):
     record = app.recorder(limit=Limit(rate=1, period=3600))
     parkings = []
-    monkeypatch.setattr(Admission, "_park_batches", lambda *_, **__: parkings.append(True))
+    monkeypatch.setattr(Backlog, "_park_batches", lambda *_, **__: parkings.append(True))
 
     def take_turn(session):
         return LimitLocks(app.tasks.call_stores(session)).try_take("parking default")

@@ -11,6 +11,7 @@ from qstore.calls.limits.backlogs import Backlogs
 from qstore.queues.internals import internals
 from qstore.tasks.running import limit_waking, rate_races, scans, waking
 from qstore.tasks.running.admission import Admission
+from qstore.tasks.running.backlog import Backlog
 from qstore.tasks.running.rate_races import LOSSES_TO_LEAVE
 from qstore.tasks.running.waking import Waker
 from tests.tasks.kinds import SERVERS, mysql_in_ci
@@ -201,7 +202,7 @@ def test_a_worker_takes_over_at_once_if_the_parking_of_a_call_wins_the_race(app,
     [parked] = fleet.stores.calls("default", [fleet.sent[-1].id])
     fleet.pass_period()
 
-    Admission(app.tasks, fleet.stores, successor).wake_after_parking(parked)
+    Admission(app.tasks, fleet.stores, successor, Backlog("default")).wake_after_parking(parked)
 
     assert requests == ["poll"]
     assert successor.early.due_at() == -math.inf
@@ -216,7 +217,7 @@ def test_a_parking_that_wakes_a_call_costs_a_lone_worker_no_poll(app, fleet):
     [parked] = fleet.stores.calls("default", [fleet.sent[-1].id])
     fleet.pass_period()
 
-    Admission(app.tasks, fleet.stores, waker).wake_after_parking(parked)
+    Admission(app.tasks, fleet.stores, waker, Backlog("default")).wake_after_parking(parked)
 
     assert fleet.woken() == 1
     assert waker.early.due_at() == math.inf

@@ -19,6 +19,7 @@ from qstore.localkv.keys import sweep
 from qstore.repository.connections import Join
 from qstore.tasks.defining.task import Task
 from qstore.tasks.running.admission import Admission
+from qstore.tasks.running.backlog import Backlog
 from qstore.tasks.running.job import CallJob, TaskPlan, WorkerQueue
 from qstore.tasks.running.renamed import OrderAcrossNames
 from qstore.tasks.running.unique_keys import UniqueKeys
@@ -57,7 +58,8 @@ class TaskHandler(Handler):
         self.shared_periodic = periodic
         self._plans: dict[Task[..., Any] | None, TaskPlan] = {}
         self.prune = partial(_prune, stores, Cap(queue))
-        admission = Admission(self.tasks, stores, waker)
+        backlog = Backlog(queue)
+        admission = Admission(self.tasks, stores, waker, backlog)
         order = OrderAcrossNames(stores, queue)
         keys = UniqueKeys(stores)
         self.early_waking = waker.early
