@@ -10,7 +10,7 @@ from functools import cache
 from operator import itemgetter
 
 from qstore.activity import operations, revision
-from qstore.activity.records import Values
+from qstore.activity.records import TASK_PAUSE, Values
 from qstore.backends.database.dialect import Dialect, time_as_text
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.mysql.transaction import on_mysql
@@ -84,6 +84,8 @@ def note_worker(tx: Transaction, sql: Dialect, row: Values) -> None:
 
 def pause(tx: Transaction, sql: Dialect, queue: str, reason: str, target: str) -> None:
     """Pause a queue. A paused queue keeps its `paused_at`. `target`: the name of the database in an error."""
+    if queue.startswith(TASK_PAUSE):
+        _check_length("task", queue.removeprefix(TASK_PAUSE), QUEUE_LENGTH - len(TASK_PAUSE))
     queue = operations.name_to_pause(tx, sql, queue, target)
     tx.change(_PAUSE, queue=queue, reason=reason, now=time_as_text(tx.now()))
 

@@ -177,6 +177,7 @@ class MessageProcessor:
             if delivery.decide():
                 consumer.give_back(consumer.queue, delivery)
         else:
+            delivery.job.pauses = self.history.activity.paused
             may_start = self._review_earlier_attempts(delivery)
             if may_start:
                 self._run_attempt(delivery)

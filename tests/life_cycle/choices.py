@@ -16,6 +16,7 @@ from tests.life_cycle.workflow import ERRORS, Definition, Plan, Step
 FEATURES = (
     *("limit", "steps", "expires", "unique", "after", "delay", "queues", "schedule", "failures", "slow tasks"),
     *("cancel", "delete", "pause", "old worker", "workflows", "debounce", "undos", "run-time schedules"),
+    "paused tasks",
 )
 
 OWNERS, SIGNALS = ("ada", "ada", "bob"), ("paid", "packed")

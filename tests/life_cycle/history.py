@@ -100,6 +100,8 @@ class History:
             self.delete: 1 * has("delete") * is_unfinished,
             self.retry: 2 if dead else 0.4 * bool(queued),
             self.pause: (2 if model.paused else 0.7) * has("pause") * (not model.in_test),
+            self.pause_task: 2.5 * has("paused tasks") * (not self.workers.slow),
+            self.resume_task: 1.5 * bool(model.paused_tasks),
             self.run_sweep: 0.5 * bool(self.rows.awaiting_sweep) * (not model.in_test),
         }
 
@@ -263,6 +265,19 @@ class History:
             getattr(self.tasks.repository(self.engine, queue), action)()
             self.model.paused ^= {queue}
 
+    def pause_task(self) -> None:
+        """Pause a task. No worker may be running, because it would notice this by the real time."""
+        name = self.random.choice(self.definitions).name
+        self.log.append(f"pause the task {name}")
+        self.tasks.pause(self.engine, name)
+        self.model.pause_task(name)
+
+    def resume_task(self) -> None:
+        name = self.random.choice(sorted(self.model.paused_tasks))
+        self.log.append(f"resume the task {name}")
+        assert self.tasks.resume(self.engine, name)
+        self.model.resume_task(name)
+
     def run_sweep(self) -> None:
         self.log.append("with the sweep:")
         self.sweep.is_on = True
@@ -281,6 +296,8 @@ class History:
         self.drained.clear()
         while model.paused:
             self.pause()
+        while model.paused_tasks:
+            self.resume_task()
         for _ in range(100):
             while ready := self.workers.can_finish():
                 self.workers.finish(ready[0], is_calm=True)

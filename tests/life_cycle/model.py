@@ -109,6 +109,20 @@ class Model(Rules):
             self.paused_schedules.remove(name)
             self.ticks[name] = self.now, self.ticks[name][1]
 
+    def pause_task(self, name: str) -> None:
+        """The calls of the task leave the lines of their limits."""
+        self.paused_tasks.add(name)
+        for call in self.calls.values():
+            if call.task.name == name:
+                call.in_line_at = -math.inf
+
+    def resume_task(self, name: str) -> None:
+        """A worker that has parked a call for the pause has ended its hour of postponements."""
+        self.paused_tasks.discard(name)
+        for call in self.calls.values():
+            if call.task.name == name:
+                call.surely_unread_since = math.inf
+
     def due_tick(self, task: Definition, arguments: dict[str, Any], last: Call | None, ref: str | None) -> Call | None:
         """A worker has sent a due tick as `ref`, or has skipped it. Returns the schedule's last call."""
         is_held_back = last is not None and last.is_live and not self.is_overdue(last)
@@ -255,7 +269,11 @@ class Model(Rules):
         self._settle(call, "cancelled")
 
     def postpone(self, call: Call, code: Code) -> None:
-        if call.task.name not in code.tasks:
+        if call.task.name in self.paused_tasks:
+            if call.listed or call.due > self.now:  # it keeps its own wait, and is postponed briefly
+                call.latest = max(call.latest, self.now + POSTPONEMENT)
+            call.has_extra_attempt |= call.has_lost_lease
+        elif call.task.name not in code.tasks:
             assert self.now < call.surely_unread_since + LONGEST_POSTPONEMENT, f"{call} is postponed for over an hour"
             call.latest, call.unread_since = self.now + POSTPONEMENT, min(call.unread_since, self.now)
             call.surely_unread_since = min(call.surely_unread_since, self.now)
@@ -271,6 +289,7 @@ class Model(Rules):
             assert call.has_lost_lease, f"{call} is dead without a run"
             assert call.attempts >= call.last_attempt, f"{call} has attempts left"
         else:
+            assert call.task.name not in self.paused_tasks, f"{call} is dead, although its task is paused"
             assert self.now >= call.unread_since + LONGEST_POSTPONEMENT, f"{call} was not postponed for an hour"
         call.attempts += 1
         self._settle(call, "dead")
@@ -338,7 +357,7 @@ class Model(Rules):
         for call in self.having("queued"):
             assert self.obstacle(call) or self.may_stay(call, code), f"waits time out, but {call} can start"
         for call in self.having("queued", "running"):
-            if call.wait:
+            if call.wait and call.task.name not in self.paused_tasks:
                 call.wait.close(steps.NoSignal())
 
     def check_drained(self, queues: Collection[str], code: Code) -> None:
@@ -380,7 +399,7 @@ class Model(Rules):
             self.effects[call.ref, "end"] += call.task.has_session
             self._settle(call, "succeeded")
             if plan.cancels:
-                owned = [other for other in self.calls.values() if other.arguments.get("owner") == plan.cancels]
+                owned = [other for other in self.calls.values() if other.arguments.get("owner", "ada") == plan.cancels]
                 self.cancel_all(other for other in owned if other.queue in code.queues)
         elif outcome == "cancelled":
             call.attempts -= 1

@@ -16,6 +16,7 @@ class Rules:
         self.calls: dict[str, Call] = {}
         self.runs: list[Run] = []
         self.paused: set[str] = set()
+        self.paused_tasks: set[str] = set()
         self.starts: defaultdict[object, list[float]] = defaultdict(list)
         """The times at which runs have started, by the key of their limit."""
         self.effects: Counter[tuple[str, str]] = Counter()
@@ -79,6 +80,8 @@ class Rules:
             return "it is not due"
         if self.is_doomed(call) and not call.was_free:
             return DOOMED
+        if call.task.name in self.paused_tasks:
+            return "its task is paused"
         return None if self.in_test or all(self.room(call, key) > 0 for key in call.limits) else "its limit is reached"
 
     def may_stay(self, call: Call, code: Code) -> bool:

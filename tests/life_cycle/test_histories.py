@@ -82,6 +82,14 @@ def test_schedules_made_at_run_time_agree_with_the_model(play, kind):
     play(kind, range(HISTORIES), LONG, features=("run-time schedules", *others))
 
 
+@pytest.mark.exhaustive_if(kind="postgresql")
+@pytest.mark.parametrize("runner", ["workers", "tasks.drain"])
+@pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL, exhaustive(MYSQL)])
+def test_paused_tasks_agree_with_the_model(play, kind, runner):
+    others = "limit", "steps", "workflows", "undos", "after", "unique", "expires", "cancel", "queues", "old worker"
+    play(kind, range(HISTORIES), LONG, in_test=runner == "tasks.drain", features=("paused tasks", *others))
+
+
 def test_errors_in_workflows_agree_with_the_model(play):
     play("sqlite", range(1, 5), SHORT, features=("workflows", "failures", "limit", "cancel"))
 

@@ -95,6 +95,7 @@ class Application:
             ("workflow", usual, {"atomic": False}),
             ("limited", usual, {"limit": qstore.Limit(at_once=1, by="key")}),
             ("grouped", usual, {"group": "key"} if queue == "ordered" else {}),
+            ("paused", usual, {}),
             ("hasty", bare, {"timeout": 0.5, "max_attempts": 1}),
         ]:
             task = self.tasks.task(function, name=f"{queue}_{kind}", **common | options)

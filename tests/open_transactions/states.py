@@ -109,6 +109,10 @@ def signal(app, call):
     app.tasks.signal(app.engine, call.name)
 
 
+def resume(app, call):
+    app.tasks.resume(app.engine, call.task)
+
+
 @dataclass
 class State:
     script: Callable
@@ -141,6 +145,7 @@ STATES = {
     "succeeding with an undo": State(with_undo(succeed_meanwhile), has_booked, "workflow", runs=None),
     "undone": State(with_undo(die), is_dead, "workflow", runs=None, free=start_again),
     "limited": State(succeed, is_parked, "limited", behind=lambda first: {}),
+    "paused": State(succeed, is_parked, "paused", free=resume),
     "later in its group": State(succeed, task="grouped", behind=lambda first: {}, queues=("ordered",)),
     "dependent": State(succeed, is_parked, behind=lambda first: {"after": first.ref}, queues=("plain",)),
 }

@@ -35,7 +35,10 @@ CASES = cases(WRITES, in_ci=IN_CI, rolled_back_on_mysql=["cancel", "ack"])
 def app(database, kind, tmp_path):
     scripts = {name: state.script for name, state in STATES.items()} | {"first": succeed_meanwhile}
     with empty_database(database, tmp_path) as engine:
-        yield Application(engine, scripts, is_async=kind == "async")
+        app = Application(engine, scripts, is_async=kind == "async")
+        for queue in QUEUES:
+            app.tasks.pause(engine, f"{queue}_paused")
+        yield app
 
 
 @pytest.mark.parametrize(("database", "name", "kind", "ending"), CASES)

@@ -7,7 +7,7 @@ import qstore
 from tests.open_transactions.states import DEAD, DELAYED, RESTING, STATES, WAITING, WITH_UNDO
 
 ALL = frozenset(STATES)
-WITH_KEY = frozenset({"ready", "limited", "later in its group"})
+WITH_KEY = frozenset({"ready", "limited", "paused", "later in its group"})
 """States in which a call still has its `unique` key."""
 COME_BACK = frozenset({*DEAD, *DELAYED})
 """States from which a call starts again after the transaction, without a stored step."""
@@ -186,6 +186,14 @@ WRITES = {
         on_queue(lambda store, ids: (store.resume(), store.pause())),
         reads_calls=False,
         afterwards=lambda app, queue: app.repository(app.engine, queue).resume(),
+    ),
+    "pause a task": Write(
+        lambda app, session, queue, calls: app.tasks.pause(session, f"{queue}_atomic"),
+        reads_calls=False,
+        afterwards=lambda app, queue: app.tasks.resume(app.engine, f"{queue}_atomic"),
+    ),
+    "resume a task": Write(
+        each(lambda app, session, call: app.tasks.resume(session, call.task)), {"paused"}, frees=ALL
     ),
     "localkv": Write(each(write_keys), reads_calls=False),
     "topic": Write(each(publish_entries), reads_calls=False),

@@ -59,6 +59,7 @@ def _resuming_sql(sql: Dialect) -> str:
     return f"""
     SELECT message_id FROM {{parked}} AS p WHERE {of_calls(sql)} AND CASE
       WHEN reason = 'limit' THEN substr(p.key, 1, 1) = '{RESUMING}'
+      WHEN reason = 'pause' THEN witness IS NOT NULL
       WHEN {HAS_DEPENDENCIES} THEN EXISTS (SELECT 1 FROM {{steps}} WHERE queue = p.queue AND message_id = p.message_id)
       ELSE 1 = 1 END
     UNION ALL

@@ -21,6 +21,7 @@ from qstore.tasks.defining.task import Task
 from qstore.tasks.running.admission import Admission
 from qstore.tasks.running.backlog import Backlog
 from qstore.tasks.running.job import CallJob, TaskPlan, WorkerQueue
+from qstore.tasks.running.paused_tasks import PausedTasks
 from qstore.tasks.running.renamed import OrderAcrossNames
 from qstore.tasks.running.unique_keys import UniqueKeys
 from qstore.tasks.running.waking import Waker
@@ -60,11 +61,12 @@ class TaskHandler(Handler):
         self.prune = partial(_prune, stores, Cap(queue))
         backlog = Backlog(queue)
         admission = Admission(self.tasks, stores, waker, backlog)
+        paused = PausedTasks(self.tasks, stores, backlog)
         order = OrderAcrossNames(stores, queue)
         keys = UniqueKeys(stores)
         self.early_waking = waker.early
         self._shared = WorkerQueue(
-            queue, self.tasks, stores, admission, keys, order, waker, history, is_async, has_around
+            queue, self.tasks, stores, admission, paused, keys, order, waker, history, is_async, has_around
         )
 
     @override

@@ -37,6 +37,7 @@ from qstore.tasks.running.admission import Admission
 from qstore.tasks.running.call import DetachedAttempt, RunningCall, current_call
 from qstore.tasks.running.checks import check_latest, check_ready, end_dropped
 from qstore.tasks.running.in_thread import run_in_thread
+from qstore.tasks.running.paused_tasks import PausedTasks
 from qstore.tasks.running.postponing import STORE_ERRORS, before_task, leave_to_others
 from qstore.tasks.running.renamed import OrderAcrossNames
 from qstore.tasks.running.unique_keys import UniqueKeys
@@ -66,6 +67,7 @@ class WorkerQueue(NamedTuple):
     tasks: Catalog
     stores: CallStores
     admission: Admission
+    paused: PausedTasks
     keys: UniqueKeys
     order: OrderAcrossNames
     waker: Waker
@@ -129,8 +131,9 @@ class CallJob(Job):
     def check(self, attempt: AttemptState) -> RunningCall:
         """Check that the call may start, and return it with its decoded arguments.
 
-        This raises an exception that drops or postpones the call if it has expired, has to wait for other calls, or
-        cannot be run by this worker. It also tells the worker whether the stages `admit` and `middleware` are needed.
+        This raises an exception that drops or postpones the call if it has expired, has to wait for other calls, is
+        paused, or cannot be run by this worker. It also tells the worker whether the stages `admit` and `middleware`
+        are needed.
         """
         stored = self._stored
         if stored is None:
@@ -142,6 +145,8 @@ class CallJob(Job):
         if has_conditions:
             with before_task(stored):
                 self._time_left = check_ready(self._stores, stored)
+        if self.pauses and self._call is None:  # a call that runs again after a conflict has started before
+            self._check_pause(stored)
         if self._plan.task is None:
             task = queue.tasks.lookup(stored.task)
             if task is not None:  # its module was imported since the claim
@@ -263,7 +268,7 @@ class CallJob(Job):
             self.note_removed()
         elif isinstance(stored.error, Park) and stored.error.dependency is not None:
             self._queue.waker.note_dependent(self._queue.name, stored.error.dependency)
-        elif isinstance(stored.error, Park) and stored.error.is_for_limit:
+        elif isinstance(stored.error, Park) and (stored.error.is_for_limit or stored.error.is_for_pause):
             self._wake_after_parking()
         elif isinstance(stored.error, Park) and stored.error.is_for_signal:
             self._queue.waker.note_signal_wait(CallId(self._queue.name, self.message.id))
@@ -290,9 +295,16 @@ class CallJob(Job):
         """Look for the calls that wait for this one, ahead of the regular poll."""
         self._queue.waker.note_ended(CallId(self._queue.name, self.message.id))
 
+    def _check_pause(self, stored: StoredCall) -> None:
+        """Park the call if its task is paused. This runs no statement unless the latest poll has found that pause."""
+        paused = self._queue.paused
+        if paused.key_among(self.pauses, stored) is not None:
+            with before_task(stored):
+                paused.check(stored, self._time_left)
+
     def _wake_after_parking(self) -> None:
-        """After this call was parked for a limit, wake the calls of its limits: a slot can have become free since."""
-        if self._stored is not None:
+        """After this call was parked for a limit or a pause, wake the calls that its limits now let run."""
+        if self._stored is not None and self._plan.has_limits:
             with suppress(*STORE_ERRORS), used_for(Use.QSTORE):  # after an error, a poll wakes the calls
                 self._queue.admission.wake_after_parking(self._stored)
 
@@ -324,7 +336,8 @@ class CallJob(Job):
             yield partial(_wake_if_cancelled, self._call.step_log.undos.is_newly_cancelled, stored)
         elif self._call is None and stored.started_at is not None:
             has_crashed = outcome.kind == "dead" and outcome.reason == UNFINISHED
-            if has_crashed or isinstance(outcome.error, Park):
+            is_parked = isinstance(outcome.error, Park) and not outcome.error.is_for_pause  # undos obey a pause too
+            if has_crashed or is_parked:
                 yield partial(_wake_if_cancelled, partial(_has_unnoticed_cancellation, stored), stored)
 
     def _as_write(self, change: Callable[[CallStores], None]) -> Write:

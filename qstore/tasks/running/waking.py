@@ -1,8 +1,8 @@
 """Wakes the parked calls that need not wait any longer, and cleans up after crashes. Each worker of tasks does both.
 
-A *parked* call is a delayed message that waits for a limit, a signal or other calls. To *wake* it is to end its delay.
-A *poll* looks for such calls, and also for due *ticks*: the times at which a schedule sends a call. A *sweep* is the
-less frequent clean-up.
+A *parked* call is a delayed message that waits for a limit, a signal, other calls or the end of its task's pause. To
+*wake* it is to end its delay. A *poll* looks for such calls, and also for due *ticks*: the times at which a schedule
+sends a call. A *sweep* is the less frequent clean-up.
 
 A *scan* reads all calls that wait for one kind of event. While a scan is quick, each poll runs it. A slow scan pauses,
 and the polls then read only the calls that can have changed: see `candidates.py` and `limit_waking.py`.
@@ -21,6 +21,7 @@ from sqlalchemy import Engine
 from qstore.backends.database.error_kinds import is_lock_timeout_or_nowait
 from qstore.calls.dependencies import Advanced, Dependencies
 from qstore.calls.parking import wake_in_batches
+from qstore.calls.pausing import wake_resumed
 from qstore.calls.polling import BATCH, Changes, KeyQuery, PollResult, Polls
 from qstore.calls.schedules.keys import first_due_keys
 from qstore.calls.steps.signals import deliver_stored
@@ -158,6 +159,9 @@ class Waker:
         if found.has_signal_waits:
             with _collecting_lock_timeout(timeouts):
                 woken |= self._wake_missed_signals(stores)
+        if found.has_pauses:
+            with _collecting_lock_timeout(timeouts):
+                woken |= self._wake_resumed(stores)
         if now >= self._swept_at + SWEEP_INTERVAL:
             self._swept_at = now
             woken_by_sweep = self.sweep(stores, has_rows=found.has_rows)
@@ -285,6 +289,11 @@ class Waker:
 
     def _wake_limits(self, stores: CallStores) -> set[str]:
         woken = self.limits.poll(stores)
+        self.notify(woken)
+        return woken
+
+    def _wake_resumed(self, stores: CallStores) -> set[str]:
+        woken = wake_resumed(stores)
         self.notify(woken)
         return woken
 

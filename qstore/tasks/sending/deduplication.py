@@ -180,8 +180,10 @@ def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> b
     limit_queues = message.tasks.limit_queues_of(StoredCall(old.queue, old.id, old.task, dict(fields)))
     new_group = message.group if options.is_ordered else None
     has_new_group = old.group != new_group
-    # Under the same limit, the call stays parked. After a wake-up, a worker would claim it, which frees its key.
-    must_wake = parked is not None and all(limit_queue.key != parked.key for limit_queue in limit_queues)
+    # Under a pause or the same limit, the call stays parked. After a wake-up, a worker would claim it.
+    must_wake = False
+    if parked is not None and parked.reason != "pause":
+        must_wake = all(limit_queue.key != parked.key for limit_queue in limit_queues)
     deadline = _reschedule(stores, old, message, is_parked=parked is not None)
     if deadline is not None:
         fields["expires_at"] = deadline

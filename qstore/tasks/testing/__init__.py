@@ -41,6 +41,7 @@ from qstore.repository.connections import awaiting
 from qstore.tasks.defining.task import Catalog
 from qstore.tasks.running.call import DetachedAttempt, RunningCall
 from qstore.tasks.running.checks import check_ready, end_dropped
+from qstore.tasks.running.paused_tasks import PausedTasks, StillWaiting
 from qstore.tasks.running.waking import deliver_signals, wake_due
 from qstore.tasks.steps.interruptions import Park, Replay
 from qstore.tasks.testing.savepoints import Savepoints, in_each_app_context, in_place_of_zope
@@ -121,6 +122,7 @@ def drain(
         loaded = {state: set(state.dict) for state in session.identity_map.all_states()}
     pending = deque(_Entry(queue, message, depth=1) for queue, message in _waiting(tasks, session, last_ids))
     parked: dict[tuple[str, object], list[_Entry]] = {}  # a parked call, and the later calls of its group
+    paused = set[CallId]()  # the calls of paused tasks that wait in their workflows. Their waits do not time out
     try:
         while True:
             if not pending:
@@ -129,7 +131,8 @@ def drain(
                 if not time_out:
                     break
                 time_out = False  # waits that begin later keep waiting
-                _time_out(stores, [CallId(first.queue, first.message.id) for first, *_ in parked.values()])
+                waiting = [CallId(first.queue, first.message.id) for first, *_ in parked.values()]
+                _time_out(stores, [call for call in waiting if call not in paused])
                 continue
             entry = pending.popleft()
             _refuse_endless_chain(entry)
@@ -146,6 +149,9 @@ def drain(
                 pending.appendleft(entry)
             except Park as park:
                 park.write(awaiting)
+                parked[group] = [entry]
+            except StillWaiting:
+                paused.add(CallId(entry.queue, entry.message.id))
                 parked[group] = [entry]
             newly_sent = _waiting(tasks, session, last_ids)
             pending.extend(_Entry(queue, message, entry.depth + 1) for queue, message in newly_sent)
@@ -249,7 +255,7 @@ def _run(
     """
     queue = stores.queue(entry.queue)
     is_async = task_session is not session
-    claimed = _claim(stores, entry)
+    claimed = _claim(tasks, stores, entry)
     if claimed is None:
         return False
     stored, payload = claimed
@@ -305,7 +311,7 @@ def _run(
     return True
 
 
-def _claim(stores: CallStores, entry: _Entry) -> tuple[StoredCall, bytes | str] | None:
+def _claim(tasks: Catalog, stores: CallStores, entry: _Entry) -> tuple[StoredCall, bytes | str] | None:
     """Lock the message of an entry, check that its call can start, and count the attempt.
 
     Returns the call and its raw payload, or None if the message is no longer in its queue.
@@ -317,7 +323,9 @@ def _claim(stores: CallStores, entry: _Entry) -> tuple[StoredCall, bytes | str] 
     stored = StoredCall.locked(entry.queue, rows[0], entry.message)
     if stored is None:
         raise QstoreError(f"message {rows[0].id} of the queue {entry.queue} has no kind, so no task can run it")
-    check_ready(stores, stored, ignores_delay=True)
+    time_left = check_ready(stores, stored, ignores_delay=True)
+    if stores.activity.has_calls():
+        PausedTasks(tasks, stores).check(stored, time_left)
     stored.attempts += 1
     return stored, rows[0].payload
 
