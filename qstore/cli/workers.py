@@ -52,7 +52,7 @@ def workers(
             if unserved := [name for name in view.queues if name not in served]:
                 which = f" for {', '.join(unserved)}" if served else ""
                 echo_lines(f"No worker is alive{which}. To start one:", "qstore work MODULE:WORKER")
-            for pause in view.activity.pauses():
+            for pause in (*view.activity.pauses(), *view.activity.paused_tasks()):
                 echo_pause(pause, place, prefix, schema)
 
 

@@ -38,6 +38,7 @@ _ROWS = {
     "qstore_totals_view": "the counts and durations of one task or kind of message in one queue and minute",
     "qstore_workers_view": "a worker that runs or has run recently",
     "qstore_pauses_view": "a paused queue",
+    "qstore_paused_tasks_view": "a paused task",
     "qstore_calls_view": "a call of a task that is queued, running or dead, or whose end is still recorded",
     "qstore_steps_view": "a step, sleep or wait of an unfinished or dead call",
     "qstore_schedules_view": "a schedule that was made at run time",

@@ -1,8 +1,8 @@
 """Copy stores between databases, export them to a file, and import them from it.
 
 The target commits only at the end, and an exported file gets its name only then. So an interrupted call can simply be
-repeated. A queue takes its attempts, totals, ended and parked calls, steps and pause along. The returned numbers do not
-include these rows.
+repeated. A queue takes its attempts, totals, ended and parked calls, steps and pause along, and the pauses of tasks.
+The returned numbers do not include these rows.
 """
 
 from __future__ import annotations

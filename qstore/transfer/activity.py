@@ -3,7 +3,7 @@
 A data directory has an activity store in the file of each queue, and a database has one for each mount. So these rows
 are exported as lines of their queue, without the column `queue`. The heartbeats of workers stay behind, because these
 workers do not work on the target. Signals belong to no queue, and are exported with the first queue of their activity
-store.
+store. The pauses of tasks are exported with each named queue, so that a task also stays paused if only one queue moves.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from sqlalchemy import ColumnElement, TableClause, false, func, null, or_, selec
 from sqlalchemy.exc import DataError, IntegrityError, InterfaceError
 
 from qstore import migrate
+from qstore.activity.records import TASK_PAUSE
 from qstore.backends.database.errors import in_one_line
 from qstore.backends.dialects import sql_of
 from qstore.calls.limits.keys import fitted_token
@@ -27,7 +28,7 @@ from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput
 from qstore.migrate import cancelled_ids
 from qstore.stores import ACTIVITY, LOCALKV
-from qstore.transfer.activity_tables import ACTIVITY_TABLES, ATTEMPTS, SIGNALS, ActivityTable, Row
+from qstore.transfer.activity_tables import ACTIVITY_TABLES, ATTEMPTS, SIGNALS, TASK_PAUSES, ActivityTable, Row
 from qstore.transfer.contents import Content, Line, batches
 from qstore.transfer.databases import steps_of
 from qstore.transfer.statements import run
@@ -61,13 +62,17 @@ class QueueActivity:
     @property
     def tables(self) -> list[ActivityTable]:
         """The tables to transfer, without those that the store's revision lacks."""
-        tables = (each for each in ACTIVITY_TABLES.values() if self.has_signals or each is not SIGNALS)
+        tables = list(ACTIVITY_TABLES.values())
+        if not self.has_signals:
+            tables.remove(SIGNALS)
+        if self.queue.naming.native or self.queue.queue is None:  # such a queue has no tasks
+            tables.remove(TASK_PAUSES)
         return [each for each in tables if self.has_revision or not each.is_later]
 
     def count(self) -> int:
         """Return the number of the queue's rows in all tables of the activity store."""
-        tables = (each.at(self.store) for each in self.tables)
-        queries = (select(func.count()).select_from(each).where(self._owns(each)) for each in tables)
+        tables = {kind: kind.at(self.store) for kind in self.tables}
+        queries = (select(func.count()).select_from(it).where(self._owns(kind, it)) for kind, it in tables.items())
         with self.store.reading() as connection:
             return sum(connection.execute(query).scalar_one() for query in queries)
 
@@ -78,7 +83,7 @@ class QueueActivity:
             is_new = or_(true() if kind.is_later else false(), *(stored.c[name].is_not(None) for name in kind.added))
             with self.store.reading() as connection:
                 if connection.execute(
-                    select(true()).select_from(stored).where(self._owns(stored), is_new).limit(1)
+                    select(true()).select_from(stored).where(self._owns(kind, stored), is_new).limit(1)
                 ).first():
                     return True
         return False
@@ -89,7 +94,7 @@ class QueueActivity:
         columns = (
             stored.c[it] if self.has_revision or it not in kind.added else null().label(it) for it in kind.fields
         )
-        query = select(*columns).where(self._owns(stored))
+        query = select(*columns).where(self._owns(kind, stored))
         query = query.order_by(*(stored.c[each.name] for each in kind.definition.primary_key))
         if steps_of(self.store.engine).can_stream_several:  # `activity_lines` merges the rows of several queues
             query = query.execution_options(yield_per=_BATCH)
@@ -98,11 +103,14 @@ class QueueActivity:
 
     def forget_calls(self, last_id: int) -> None:
         """Delete the target's rows about calls up to `last_id`, because the source's messages will get these ids."""
-        for stored in (each.at(self.store) for each in self.tables if each.is_later and each is not SIGNALS):
+        for kind in (each for each in self.tables if each.is_later and each is not SIGNALS):
+            stored = kind.at(self.store)
             with self.store.reading() as connection:
-                connection.execute(stored.delete().where(self._owns(stored), stored.c.message_id <= last_id))
+                connection.execute(stored.delete().where(self._owns(kind, stored), stored.c.message_id <= last_id))
 
-    def _owns(self, stored: TableClause) -> ColumnElement[bool]:
+    def _owns(self, kind: ActivityTable, stored: TableClause) -> ColumnElement[bool]:
+        if kind is TASK_PAUSES:
+            return stored.c.queue.startswith(TASK_PAUSE)
         # A native file has one queue, whose name changes with that of the file.
         return true() if self.queue.naming.native or "queue" not in stored.c else stored.c.queue == self.name
 
@@ -184,9 +192,13 @@ class ActivityWriter:
         """For each queue and table: the key of each row that the target has, and the attempts that the row counts."""
         self._written: dict[tuple[str, str], set[int]] = {}
         """For each queue and table: the hashes of the rows that were written, for `finish`."""
+        task_pauses: dict[object, dict[object, int]] = {}  # the queues of one activity store share these rows
         for name, part in self._parts.items():
             for kind in part.tables:
-                self._present[name, kind.name] = {kind.key(row): _attempts_in(row) for row in part.rows(kind)}
+                present: dict[object, int] = {kind.key(row): _attempts_in(row) for row in part.rows(kind)}
+                if kind is TASK_PAUSES:
+                    present = task_pauses.setdefault(self._stores[name], present)
+                self._present[name, kind.name] = present
                 self._written[name, kind.name] = set()
 
     def write(self, lines: Iterable[Line]) -> None:
@@ -206,6 +218,8 @@ class ActivityWriter:
             is_later = kind.is_later or line.row.keys() & kind.added.keys()
             if part is None or (is_later and not part.has_revision):
                 raise InvalidInput("source", f"found the row {line}, but the first line counts none of its kind")
+            if kind not in part.tables:  # the pause of a task would pause the queue of a native file
+                continue
             store = self._stores[line.store]
             row = kind.checked(line)
             if kind.definition.name == "starts":
@@ -220,7 +234,7 @@ class ActivityWriter:
             else:
                 self._present[line.store, kind.name][kind.key(row)] = _attempts_in(row)
             values = {name: value for name, value in row.items() if part.has_revision or name not in kind.added}
-            owner = {} if kind is SIGNALS else {"queue": part.name}
+            owner = {} if kind in (SIGNALS, TASK_PAUSES) else {"queue": part.name}
             rows.setdefault(store, (part.store, []))[1].append(values | owner)
             self._written[line.store, kind.name].add(hash(frozenset(row.items())))
         for location, added in rows.values():

@@ -29,11 +29,13 @@ class ActivityTable:
     definition: Table
     identity: tuple[str, ...]
     """The columns that identify a row within its queue, so that a row which the target has already is skipped."""
+    line_name: str | None = None
+    """Set for rows whose column `queue` names no queue, and so is one of their `fields`. It names their lines."""
 
     @property
     def name(self) -> str:
         """The name of the table in export lines, such as `activity_attempts`."""
-        return f"{ACTIVITY.name}_{self.definition.name}"
+        return f"{ACTIVITY.name}_{self.line_name or self.definition.name}"
 
     @property
     def is_later(self) -> bool:
@@ -48,7 +50,10 @@ class ActivityTable:
     @cached_property
     def fields(self) -> dict[str, Column[Any]]:
         """The columns of a line, by name."""
-        return {each.name: each for each in self.definition.columns if each.name != "queue"} | self.added
+        columns = {each.name: each for each in self.definition.columns}
+        if self.line_name is None:
+            columns.pop("queue", None)
+        return columns | self.added
 
     @cached_property
     def times(self) -> set[str]:
@@ -59,7 +64,7 @@ class ActivityTable:
         """Return the table with its name and schema in one activity store, for statements."""
         columns = (column(name, UtcDateTime() if name in self.times else it.type) for name, it in self.fields.items())
         name = store.naming.name(store.store, self.definition.name)
-        queue = [column("queue", Text)] if "queue" in self.definition.columns else []
+        queue = [column("queue", Text)] if "queue" in self.definition.columns and "queue" not in self.fields else []
         return table(name, *queue, *columns, schema=store.naming.schema)
 
     def key(self, row: Row) -> tuple[Any, ...]:
@@ -100,12 +105,16 @@ def _later(definition: Table) -> ActivityTable:
 
 ATTEMPTS = _mapped(ActivityAttempt, "message_id", "attempt", "started_at", "outcome")
 
+PAUSES = _mapped(ActivityPause)
+TASK_PAUSES = ActivityTable(PAUSES.definition, ("queue",), line_name="paused_tasks")
+
 ACTIVITY_TABLES = {
     each.name: each
     for each in (
         ATTEMPTS,
         _mapped(ActivityTotal, "minute", "kind"),
-        _mapped(ActivityPause),
+        PAUSES,
+        TASK_PAUSES,
         *map(_later, V1_1.tables),
     )
 }

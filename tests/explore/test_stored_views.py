@@ -88,6 +88,7 @@ def fill(engine):
     mail.schedule(engine, "weekly", cron="0 9 * * 1")
     tasks.stores.localkv(engine).put("page", b"text", ttl=3600)
     tasks.repository(engine, "default").pause("deployment")
+    tasks.pause(engine, mail, "incident")
     return tasks, metadata
 
 

@@ -61,6 +61,7 @@ def add_tasks(engine, prefix, count=1):
         fail.options(queue="orders", group=str(number)).send(engine)
     fail.schedule(engine, "weekly", cron="0 9 * * 1")
     tasks.repository(engine, "mails").pause("deployment")
+    tasks.pause(engine, fail, "incident")
 
 
 def add_plain_stores(engine):
