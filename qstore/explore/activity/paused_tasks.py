@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from sqlalchemy import Text, literal_column, select, table, text
+from sqlalchemy import select, table
 
 from qstore.activity.records import TASK_PAUSE
+from qstore.common.clock import utc
 from qstore.explore.activity.tables import PAUSES, Record, Source, Table
 
 PAUSED_TASKS = Table("paused_tasks", task="text", reason="text", paused_at="instant")
@@ -16,10 +17,22 @@ TASK_NAME = f"substr(queue, {len(TASK_PAUSE) + 1})"
 
 def paused_tasks_of(source: Source) -> list[Record]:
     """Return the paused tasks of an activity store."""
-    place = source.reader.place
-    if place.naming.native:
+    if source.reader.place.naming.native:  # the file of one queue has no tasks
         return []
+    _, of_tasks = pauses_of(source)
+    return of_tasks
+
+
+def pauses_of(source: Source) -> tuple[list[Record], list[Record]]:
+    """Return the pauses of a source's queues, and the paused tasks. This is one statement."""
+    place = source.reader.place
     pauses = table(place.naming.name(place.store, PAUSES.name), schema=place.naming.schema)
-    task = literal_column(TASK_NAME, Text).label("task")
-    columns = [task, PAUSES.c.reason, PAUSES.c.paused_at]
-    return source.records(select(*columns).select_from(pauses).where(text(IS_OF_TASK)))
+    of_queues = []
+    of_tasks = []
+    for name, reason, paused_at in source.rows(select(*PAUSES.c).select_from(pauses)):
+        pause = {"reason": reason, "paused_at": utc(paused_at)}
+        if place.naming.native or name in source.names:
+            of_queues.append({"queue": source.name_of(name), **pause})
+        elif name.startswith(TASK_PAUSE):
+            of_tasks.append({"task": name.removeprefix(TASK_PAUSE), **pause})
+    return of_queues, of_tasks

@@ -11,7 +11,8 @@ from sqlalchemy import func
 from qstore.common.clock import utc
 from qstore.common.escaping import escape
 from qstore.explore.activity import attempts_with
-from qstore.explore.activity.tables import ATTEMPTS, PAUSES, Source, sources_of
+from qstore.explore.activity.paused_tasks import pauses_of
+from qstore.explore.activity.tables import ATTEMPTS, Record, Source, sources_of
 from qstore.explore.activity.workers import workers_of
 from qstore.explore.durations import format_duration
 from qstore.explore.rows.reading import Reader
@@ -56,6 +57,7 @@ class Situation:
     now: float
     pause: Pause | None
     workers: list[SeenWorker]
+    paused_tasks: list[Record]
 
     @property
     def alive(self) -> list[SeenWorker]:
@@ -127,8 +129,9 @@ def read_situation(reader: Reader) -> Situation | None:
         )
         for each in sorted(workers_of(source), key=lambda worker: worker["seen_at"], reverse=True)
     ]
-    pauses = (Pause(each["reason"], epoch(each["paused_at"])) for each in source.records(source.select(PAUSES)))
-    return Situation(source, reader.place.name, source.time(0).timestamp(), next(pauses, None), workers)
+    of_queue, paused_tasks = pauses_of(source)
+    pauses = (Pause(each["reason"], epoch(each["paused_at"])) for each in of_queue)
+    return Situation(source, reader.place.name, source.time(0).timestamp(), next(pauses, None), workers, paused_tasks)
 
 
 def epoch(stored: datetime | str) -> float:
