@@ -76,6 +76,12 @@ class RequestContext:
         """The names of the queues whose messages are calls."""
         return {queue.name for queue in task_queues(self.view.places)}
 
+    @cached_property
+    def paused_tasks(self) -> dict[str, Record]:
+        """The rows of `view.activity.paused_tasks`, by the names of the tasks."""
+        pauses = self.view.activity.paused_tasks() if self.task_queues else []
+        return {pause["task"]: pause for pause in pauses}
+
     def has_calls(self, queue: str | None = None) -> bool:
         """Whether the messages of a queue are calls. By default, whether those of all queues are."""
         return bool(self.task_queues) and self.task_queues.issuperset([queue] if queue else self.view.queues)

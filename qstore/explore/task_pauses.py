@@ -22,13 +22,20 @@ def pause_task(queues: Sequence[StoreLocation], task: str, reason: str) -> None:
 
     Raises InvalidInput if the workers do not know the name, and no call has it.
     """
+    stores = _stores_of(queues)
+    if not has_task(queues, task):
+        pausing.refuse_unknown(stores, task)
+    pausing.pause(stores, task, reason)
+
+
+def has_task(queues: Sequence[StoreLocation], task: str) -> bool:
+    """Whether a worker of these queues has reported a task, or one of their calls has its name."""
     check_text("task", task, at_most=LONGEST_NAME)
     stores = _stores_of(queues)
     stores.activity.require_calls()
-    is_of_worker = task in pausing.PausedCalls(stores).tasks_of_workers()
-    if not is_of_worker and not Calls(queues).find(CallFilter(task=task), 1).calls:
-        pausing.refuse_unknown(stores, task)
-    pausing.pause(stores, task, reason)
+    if task in pausing.PausedCalls(stores).tasks_of_workers():
+        return True
+    return bool(Calls(queues).find(CallFilter(task=task), 1).calls)
 
 
 def resume_task(queues: Sequence[StoreLocation], task: str) -> bool:

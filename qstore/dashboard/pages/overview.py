@@ -111,6 +111,8 @@ def _in_words(context: RequestContext, problem: Problem, subject: str) -> Concer
 
 
 def _link(context: RequestContext, problem: Problem) -> tuple[str, str]:
+    if problem.kind == "paused task":
+        return url("tasks"), "See the tasks"
     if not (queue := problem.queue):
         return "", ""
     if problem.message_id is not None:
