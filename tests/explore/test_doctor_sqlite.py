@@ -161,7 +161,7 @@ def test_doctor_names_the_process_that_holds_the_write_lock(mode: str, host: Pat
         writer.execute("BEGIN IMMEDIATE")
         found = kinds(host)["write lock"]
         assert f"process {os.getpid()} (" in found
-        assert "holds the write lock, so every write fails after 5 seconds; end its transaction" in found
+        assert "holds the write lock, so every write fails after 5 seconds, and workers send no" in found
         writer.execute("ROLLBACK")
         assert "write lock" not in kinds(host)
 

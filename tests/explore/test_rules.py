@@ -1,16 +1,21 @@
 """The rules for what is wrong. Real workers write the rows, with a clock that is behind."""
 
+import sqlite3
 import subprocess
 import sys
 import threading
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 from sqlalchemy import MetaData, create_engine
 from sqlalchemy.orm import DeclarativeBase, sessionmaker
 
 import qstore
+from qstore.dashboard.pages.overview import find_concerns
+from qstore.dashboard.pages.status import read_statuses
+from qstore.dashboard.request_context import Checkup, RequestContext
+from qstore.explore.doctor import examine
 from tests.explore.concerns import HOUR, found
 from tests.support import postgres
 from tests.support.conditions import wait_until
@@ -143,6 +148,23 @@ def test_a_killed_worker_is_a_problem_until_another_one_replaces_it(tmp_path):
     with qstore.LocalQueueRepository.open(tmp_path) as queue:
         qstore.Worker(queue, lambda message: None).drain()
     assert found(tmp_path)["killed worker"].is_hint
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists the holders of locks")
+def test_a_kept_write_lock_comes_first_and_no_worker_counts_as_killed(tmp_path):
+    assert subprocess.run([sys.executable, "-c", KILLED, tmp_path], timeout=60, check=False).returncode == 9
+    with qstore.LocalQueueRepository.open(tmp_path) as queue:
+        queue.pause()
+    with closing(sqlite3.connect(tmp_path / "localqueue.sqlite")) as slow_task, qstore.open_view(tmp_path) as view:
+        slow_task.execute("BEGIN IMMEDIATE")
+        problems = examine(tmp_path)
+        now = view.browse.now()
+        visit = RequestContext(view, {}, True, True, Checkup(problems, 0), "shop")
+        concerns = find_concerns(visit, read_statuses(view, now), now)
+    assert [problem.kind for problem in problems if not problem.is_hint] == ["write lock", "paused"]
+    lock, pause = [concern.sentence for concern in concerns if not concern.is_hint]
+    assert "holds the write lock" in lock
+    assert "is paused" in pause
 
 
 @pytest.mark.exhaustive_if(empty_engine="postgresql")

@@ -12,7 +12,7 @@ from qstore.dashboard.pages.status import Status, read_statuses
 from qstore.dashboard.rendering import message_url, render, url
 from qstore.dashboard.request_context import RequestContext
 from qstore.explore.rows.terms import Terms
-from qstore.explore.rules import quick_problems
+from qstore.explore.rules import despite_write_lock, quick_problems
 from qstore.explore.rules.records import Facts, Problem
 
 
@@ -46,8 +46,13 @@ class Concern:
 
 
 def find_concerns(context: RequestContext, statuses: list[Status], now: datetime) -> list[Concern]:
-    """Return the problems and hints of all queues, and then those of other stores and of the databases."""
+    """Return the problems and hints of all queues, and then those of other stores and of the databases.
+
+    A write lock that a process keeps comes first, because it causes other problems.
+    """
     earlier = context.checkup.findings if context.checkup else []
+    locks = [problem for problem in earlier if problem.kind == "write lock"]
+    locked = {problem.subject for problem in locks}
     concerns: list[Concern] = []
     for status in statuses:
         if status.counts.error:
@@ -55,13 +60,19 @@ def find_concerns(context: RequestContext, statuses: list[Status], now: datetime
             continue
         facts = _facts(context, status, now)
         held = _still_true(context, [each for each in earlier if each.queue == status.name], facts)
-        concerns += [_in_words(context, each, status.name) for each in quick_problems(facts) + held]
+        problems = quick_problems(facts) + held
+        if display_name(status.place.engine) in locked:
+            problems = despite_write_lock(problems)
+        concerns += [_in_words(context, each, status.name) for each in problems]
     names = {str(place): place.name for place in context.view.places}
     for engine in {place.engine for place in context.view.places}:
         names[display_name(engine)] = os.path.basename(engine.url.database or "database")
-    return concerns + [
-        _in_words(context, each, names.get(each.subject, each.subject)) for each in earlier if not each.queue
-    ]
+
+    def in_words(problems: list[Problem]) -> list[Concern]:
+        return [_in_words(context, problem, names.get(problem.subject, problem.subject)) for problem in problems]
+
+    others = [problem for problem in earlier if not problem.queue and problem not in locks]
+    return in_words(locks) + concerns + in_words(others)
 
 
 def _facts(context: RequestContext, status: Status, now: datetime) -> Facts:

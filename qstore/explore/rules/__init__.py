@@ -5,7 +5,7 @@ A rule is a function that yields `Problem`s. To add one, write it and list it he
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 
 from qstore.explore.rules import cycles, limits, messages, schedules, workers
@@ -44,6 +44,11 @@ def all_problems(inquiry: Inquiry) -> list[Problem]:
     """Apply all rules to a queue."""
     found = (problem for rule in READING for problem in rule(inquiry))
     return quick_problems(inquiry.facts) + [replace(each, queue=inquiry.facts.place.name) for each in found]
+
+
+def despite_write_lock(problems: Iterable[Problem]) -> list[Problem]:
+    """Leave out the problems that rest on missing heartbeats, which SQLite's write lock also holds back."""
+    return [problem for problem in problems if problem.kind not in ("killed worker", "no worker")]
 
 
 def _never(_: Facts) -> bool:
