@@ -60,7 +60,7 @@ def explain_queued(reader: Reader, terms: Terms, id: int) -> Explanation:
                 f" {row.attempt!r}. {advice}"
             )
         case "delayed" if terms.are_calls:
-            sentence = f"{unavailable}. It was never received. {advice}"
+            sentence = f"{unavailable}. {advice}"
         case "delayed":
             sentence = f"is delayed until {until}. It was never received. {advice}"
         case _:

@@ -11,11 +11,11 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from qstore.backends.checkouts import Use, used_for
 from qstore.backends.database.errors import in_one_line
-from qstore.calls.stored import StoredCall, postponement_key
+from qstore.calls.stored import StoredCall, postponement_key, unreadable_key
 from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput, QstoreError, StoreBusy, short_repr
 from qstore.worker.logs import log
-from qstore.worker.outcomes import LeaseLost, Reject, Retry
+from qstore.worker.outcomes import LeaseLost, Reject, Retry, storable
 
 POSTPONEMENT = 5
 """Seconds for which a call that this worker cannot run is left to other workers each time."""
@@ -55,6 +55,7 @@ def leave_to_others(stores: CallStores, call: StoredCall, error: InvalidInput, *
         first_postponed_at = None if was_run else stores.localkv.get(key)
         if first_postponed_at is None:
             stores.localkv.put(key, repr(now).encode(), ttl=POSTPONEMENT_KEY_LIFETIME)
+            stores.localkv.put(unreadable_key(call.ref), storable(str(error)).encode(), ttl=LONGEST_POSTPONEMENT)
         elif now >= float(first_postponed_at) + LONGEST_POSTPONEMENT:
             raise Reject(f"no worker could run the task {short_repr(call.task)} for an hour: {error}") from error
     text = "message %d of the queue %s is postponed, because this worker cannot run its task %s: %s"
