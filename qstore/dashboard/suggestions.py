@@ -7,7 +7,10 @@ from collections.abc import Mapping, Sequence
 from difflib import get_close_matches
 from typing import NamedTuple
 
-from qstore.dashboard.call_search import with_task
+from qstore.calls.filter import CallFilter
+from qstore.calls.reading import CallReader
+from qstore.dashboard.call_search import search_for, task_and_values, with_argument, with_task
+from qstore.dashboard.masking import is_secret
 
 MOST_SIMILAR = 8
 
@@ -35,6 +38,25 @@ def suggestions_for(task: str, conditions: Mapping[str, str], names: Sequence[st
         return Suggestions(task, task in names, {}, is_error_name=False)
     similar = {name: with_task(conditions, name) for name in _similar(task, names)}
     return Suggestions(task, False, similar, is_error_name=_ERROR_NAME.fullmatch(task) is not None)
+
+
+def argument_searches(
+    reader: CallReader, conditions: Mapping[str, str], names: Sequence[str], seconds: float
+) -> dict[str, dict[str, str]]:
+    """For a search such as `charge 17`, return a search with each argument of the task's newest call, by its text."""
+    task, values = task_and_values(conditions)
+    if task is None or not values or len(task) > LONGEST_COMPARED:
+        return {}
+    if task not in names:
+        task = next(iter(_similar(task, names)), task)
+    newest = reader.find(CallFilter(task=task), 1, seconds=seconds).calls
+    arguments = [name for call in newest for name in call.arguments or () if not is_secret(name)]
+    searches = {}
+    for name in arguments[:MOST_SIMILAR]:
+        search = with_argument(conditions, task, name, values[0])
+        if search != conditions:
+            searches[f"{task} {search_for(name, values[0])}"] = search
+    return searches
 
 
 def _similar(text: str, names: Sequence[str]) -> list[str]:
