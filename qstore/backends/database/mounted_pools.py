@@ -54,12 +54,16 @@ class _MountedPools:
 
 def on_mounted_pool(engine: Engine, new_pool: Callable[[Engine], SidePool]) -> Engine:
     """Return the engine whose pool has the connections for the repositories of an engine. This does not connect."""
+    pools: _MountedPools | None = getattr(engine.pool, _POOLS, None)
+    side: SideEngine | None = getattr(engine, _ENGINE, None)
+    if pools and side and side.application is engine and side.side_pool is pools.of_processes.get(os.getpid()):
+        return side  # the usual case, without the two calls below
     mounted = _mounted_pool(engine)
     if mounted is None:
         if not _needs_second_pool(engine):
             return engine
         pool = engine.pool
-        pools: _MountedPools = vars(pool).setdefault(_POOLS, _MountedPools(pool))
+        pools = vars(pool).setdefault(_POOLS, _MountedPools(pool))
         vars(pool)["dispose"] = pools.dispose
         mounted = pools.of_processes.setdefault(os.getpid(), new_pool(engine))
     return mounted.remembered_engine_like(engine, _ENGINE)

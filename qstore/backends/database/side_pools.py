@@ -48,7 +48,7 @@ class SidePool:
     def remembered_engine_like(self, engine: Engine, attribute: str) -> SideEngine:
         """As `engine_like`, but keep the result in an attribute of the engine, and so no longer than the engine."""
         side: SideEngine | None = vars(engine).get(attribute)
-        if side is None or side.side_pool is not self or side.application is not application_engine(engine):
+        if side is None or side.side_pool is not self or side.application is not engine:
             side = vars(engine)[attribute] = self.engine_like(engine)
         return side
 
@@ -81,20 +81,22 @@ class TwinPool(SidePool):
         if not resets_on_return:
             skip_reset_on_return(self.pool)
         self._set_up = set_up
+        self._quits_when_collected = engine.driver in _QUIT_WHEN_COLLECTED
         self.keeps_level = keeps_level
 
     @override
     def connect(self, engine: Engine) -> PoolProxiedConnection:
         share_listeners(engine.pool, self.pool)  # `dispose` can have replaced either pool
         connection = self.pool.connect()
-        if _IS_SET_UP not in connection.info:
-            self._set_up_connection(connection, engine.driver)
+        needs_set_up = self._set_up is not None or self._quits_when_collected
+        if needs_set_up and _IS_SET_UP not in connection.info:
+            self._set_up_connection(connection)
         return connection
 
-    def _set_up_connection(self, connection: PoolProxiedConnection, driver: str) -> None:
+    def _set_up_connection(self, connection: PoolProxiedConnection) -> None:
         """Set up a new connection. A listener of `connect` would also change the connections of the application."""
         try:
-            if driver in _QUIT_WHEN_COLLECTED:
+            if self._quits_when_collected:
                 close_in_each_child(connection.driver_connection, mysql_socket)
             if self._set_up is not None:
                 self._set_up(connection.dbapi_connection)
@@ -133,7 +135,8 @@ class SideEngine(EngineOnOtherPool):
     @override
     def get_execution_options(self) -> Any:
         options: Mapping[str, Any] = self.application.get_execution_options()
-        return {**options, **self.side_pool.options}
+        further = self.side_pool.options
+        return {**options, **further} if further else options
 
     @override
     def execution_options(self, **options: Any) -> Any:

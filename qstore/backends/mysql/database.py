@@ -58,13 +58,14 @@ class PollingWatcher(EngineWatcher):
 
     @override
     def read(self, context: StoreContext, operation: Callable[..., R], *args: Any) -> R:
-        with self.running.tracking(self._connection):
-            return operation(MySQLTransaction(self._connection, context, is_own=True), *args)
+        connection = self._connection
+        return self.running.track(
+            connection, lambda: operation(MySQLTransaction(connection, context, is_own=True), *args)
+        )
 
     @override
     def select(self, sql: str) -> Row:
-        with self.running.tracking(self._connection):
-            return self._connection.exec_driver_sql(sql).one()
+        return self.running.track(self._connection, self._connection.exec_driver_sql, sql).one()
 
 
 @dataclass(slots=True)
@@ -73,6 +74,7 @@ class _Try(Generic[R]):
 
     result: R
     cleanup: Cleanup | None = None
+    commits_by_itself: bool = False
     may_be_committed: bool = False
     is_done: bool = False
 
@@ -178,11 +180,13 @@ class MySQLEngineDatabase(EngineDatabase):
     def _try(
         self, run_once: Callable[..., None], attempt: _Try[Any], operation: Callable[..., Any], args: tuple[Any, ...]
     ) -> None:
-        with self._turn(), self._connect() as connection, self._running.tracking(connection):
-            run_once(connection, attempt, lambda tx: operation(tx, *args))
-            if commits_by_itself(connection):
-                note_answer(connection)
-                skip_rollback(connection)
+        with self._turn(), self._connect() as connection:
+            pooled = connection.connection
+            attempt.commits_by_itself = commits_by_itself(connection)
+            self._running.track(connection, run_once, connection, attempt, lambda tx: operation(tx, *args))
+            if attempt.commits_by_itself and pooled.is_valid:
+                note_answer(pooled.info)
+                skip_rollback(pooled)
 
     def _try_read(self, connection: Connection, attempt: _Try[R], operation: Callable[[Transaction], R]) -> None:
         attempt.run(operation, MySQLTransaction(connection, self.context, is_own=True))
@@ -197,7 +201,7 @@ class MySQLEngineDatabase(EngineDatabase):
 
     def _try_statement(self, connection: Connection, attempt: _Try[R], operation: Callable[[Transaction], R]) -> None:
         # A transaction can be repeated if the connection turns out to be closed.
-        if not (commits_by_itself(connection) and seems_alive(connection)):
+        if not (attempt.commits_by_itself and seems_alive(connection.connection)):
             self._try_write(connection, attempt, operation)
             return
         attempt.may_be_committed = True

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeVar, TypeVarTuple
 
 from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.exc import DisconnectionError
@@ -22,6 +21,9 @@ from qstore.compat import mariadb
 from qstore.compat.pymysql import can_end_read_timeout, end_read_timeout
 from qstore.compat.sqlalchemy import await_only, greenlet_spawn, guard_level_changes
 
+Ts = TypeVarTuple("Ts")
+R = TypeVar("R")
+
 CONNECT_TIMEOUT = 30
 """Seconds for which a new connection waits for the server's greeting. Most drivers limit only the TCP handshake."""
 
@@ -35,14 +37,15 @@ class RunningConnections:
         self._infos: dict[Any, dict[Any, Any]] = {}
         """The `Connection.info` of each driver's connection."""
 
-    @contextmanager
-    def tracking(self, connection: Connection) -> Iterator[None]:
-        """Let `end_silent` find a connection during a block."""
-        driver = connection.connection.driver_connection
-        connection.info[SENT_AT] = time.monotonic()
+    def track(self, connection: Connection, function: Callable[[*Ts], R], *args: *Ts) -> R:
+        """Call a function, and let `end_silent` find the connection meanwhile."""
+        pooled = connection.connection
+        driver = pooled.driver_connection
+        info = pooled.info
+        info[SENT_AT] = time.monotonic()
         try:
-            self._infos[driver] = connection.info
-            yield
+            self._infos[driver] = info
+            return function(*args)
         finally:
             self._infos.pop(driver, None)
 

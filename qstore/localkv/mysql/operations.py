@@ -130,7 +130,7 @@ def exists(tx: Transaction, key: str) -> bool:
 def put(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -> bool:
     """Insert or overwrite a key. Returns True."""
     statement = statements.put_sql(is_v2=is_v2, has_row_alias=on_mysql(tx).server.has_row_alias)
-    tx.change(statement, key=key, value=value, ttl=ttl, version=uuid4().hex)
+    tx.change(statement, key=key, value=value, ttl=ttl, version=uuid4().hex if is_v2 else None)
     _sweep_if_due(tx, len(value))
     return True
 
@@ -197,7 +197,7 @@ def put_if_version(tx: Transaction, key: str, value: bytes, ttl: int | None, exp
 def increment(tx: Transaction, is_v2: bool, key: str, by: int, ttl: int | None) -> int:
     """Add to the number in a key, which is stored as decimal digits. Returns the sum."""
     if on_mysql(tx).commits_each and 0 < by <= statements.LARGEST_STEP:
-        total = tx.insert(statements.ADD_TO_COUNTER[is_v2], key=key, by=by, version=uuid4().hex)
+        total = tx.insert(statements.ADD_TO_COUNTER[is_v2], key=key, by=by, version=uuid4().hex if is_v2 else None)
         if total:
             _sweep_if_due(tx, 0)
             return total
