@@ -17,8 +17,8 @@ pytestmark = [
 
 LOAD = Load(processes=2, bursts=2, requests=40, locks=20)
 
-CONNECTIONS_OF_A_PROCESS = 3 + 5 + 3
-"""The pools of the application, of the back ends, and of the locks."""
+CONNECTIONS_OF_A_PROCESS = 3 + 3 + 5 + 3
+"""The pools of the application, of its repositories, of the back ends, and of the locks."""
 
 
 @pytest.mark.parametrize("worker", ["gevent", "threads"])

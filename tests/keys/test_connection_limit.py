@@ -1,4 +1,4 @@
-"""A lock works while the server accepts no further connection, if the application's pool has an idle one."""
+"""Repositories and locks work while the server accepts no further connection, if another pool has an idle one."""
 
 from contextlib import closing, contextmanager
 from types import SimpleNamespace
@@ -15,7 +15,7 @@ from qstore.localkv.lock_state import Hold
 from tests.support import mysql, postgres
 from tests.support.awaiting import EventLoop
 from tests.support.conditions import wait_until
-from tests.support.marks import exhaustive, on_mysql, on_postgresql
+from tests.support.marks import MYSQL, POSTGRESQL, exhaustive, on_mysql, on_postgresql
 from tests.support.situations import disposed
 
 KEY = "qstore:lock:report"
@@ -62,13 +62,23 @@ def application(kv_url, driver, monkeypatch):
     with account_with_one_connection(make_url(kv_url), driver) as url:
         if not url.get_dialect().is_async:
             with disposed(create_engine(url, **pool)) as engine:
+                engine.connect().close()
                 yield SimpleNamespace(kv=LocalKvRepository(engine), request=engine.connect)
             return
         async_engine = create_async_engine(url, **pool)
         with closing(EventLoop()) as loop:
             kv = loop.sync(AsyncLocalKvRepository(async_engine))
+            with loop.sync(async_engine.connect()):
+                pass
             yield SimpleNamespace(kv=kv, request=lambda: loop.sync(async_engine.connect()))
             loop.run(async_engine.dispose())
+
+
+@each_driver
+def test_a_repository_uses_the_idle_connection_of_the_application(application, kv):
+    for count in (1, 2):
+        assert application.kv.increment("count") == count
+    assert kv.get("count") == b"2"
 
 
 @each_driver
@@ -108,7 +118,17 @@ def test_a_release_does_not_wait_for_a_busy_pool_of_the_application(application,
 
 @each_driver
 def test_a_release_leaves_the_pool_of_the_application_alone_if_the_server_is_silent(application, kv, monkeypatch):
-    monkeypatch.setattr(mounted_pools, "LONGEST_REFUSAL", 0)
     with application.kv.lock("report"):
-        pass
+        monkeypatch.setattr(mounted_pools, "LONGEST_REFUSAL", 0)
     assert kv.exists(KEY)
+
+
+@pytest.mark.parametrize("kv_url", [POSTGRESQL, MYSQL], indirect=True)
+def test_a_release_uses_the_idle_connection_of_the_repositories(kv_url, kv, monkeypatch):
+    monkeypatch.setattr(mounted_pools, "LONGEST_REFUSAL", 3600)
+    url = make_url(kv_url)
+    with account_with_one_connection(url, url.get_driver_name()) as limited, disposed(create_engine(limited)) as engine:
+        with LocalKvRepository(engine).lock("report"):
+            pass
+        assert engine.pool.checkedin() == 0
+    assert not kv.exists(KEY)

@@ -112,8 +112,7 @@ def test_the_release_of_an_async_lock_does_not_rely_on_an_idle_connection_of_the
             pass
         assert len(connections.opened) == 2
         assert await lock.acquire()
-        async with engine.connect():
-            await lock.release()
+        await lock.release()
         assert len(connections.opened) == 3
         await engine.dispose()
         assert connections.open == 0

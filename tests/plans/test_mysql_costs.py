@@ -5,6 +5,8 @@ from sqlalchemy import MetaData, create_engine
 from sqlalchemy.orm import sessionmaker
 
 import qstore
+from qstore.backends.database.mounted_pools import on_mounted_pool
+from qstore.backends.mysql.engine import new_mounted_pool
 from qstore.calls.cancelling import cancel
 from qstore.calls.limits.admission import LimitQueue, admit_if_free
 from qstore.calls.limits.rules import Rule
@@ -33,17 +35,23 @@ def engine():
     mysql.reuse(url)
 
 
+def counted_so_far(engine, counters):
+    """Add up some counters of the application's session and of the repositories' session."""
+    total = 0
+    for on_pool in (engine, on_mounted_pool(engine, new_mounted_pool)):
+        with on_pool.connect() as connection:
+            status = connection.exec_driver_sql("SHOW SESSION STATUS").all()
+        total += sum(int(value) for name, value in status if name in counters)
+    return total
+
+
 def reads_so_far(engine):
-    with engine.connect() as connection:
-        status = {row[0]: row[1] for row in connection.exec_driver_sql("SHOW SESSION STATUS")}
-    return sum(int(status[f"Handler_read_{kind}"]) for kind in ("key", "next", "prev", "rnd_next"))
+    return counted_so_far(engine, {f"Handler_read_{kind}" for kind in ("key", "next", "prev", "rnd_next")})
 
 
 def writes_so_far(engine):
     """Count the rows written, also to temporary tables such as that of JSON_TABLE."""
-    counters = "SHOW SESSION STATUS WHERE variable_name IN ('Handler_write', 'Handler_tmp_write')"
-    with engine.connect() as connection:
-        return sum(int(value) for _, value in connection.exec_driver_sql(counters))
+    return counted_so_far(engine, {"Handler_write", "Handler_tmp_write"})
 
 
 def reads_of(engine, cycle):

@@ -9,10 +9,12 @@ from contextlib import closing
 
 import pytest
 from sqlalchemy import Engine, MetaData, NullPool, create_engine, event, make_url
-from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from sqlalchemy.orm import Session
 
 from qstore import AsyncLocalKvRepository, EntriesMissed, LocalKvRepository, LocalQueueRepository, mount
+from qstore.backends.database.mounted_pools import on_mounted_pool
+from qstore.backends.database.side_pools import TwinPool
 from qstore.backends.database.watcher import Watcher
 from qstore.backends.postgresql.announcements import Announcements
 from qstore.backends.postgresql.listener import Listener
@@ -187,7 +189,8 @@ def test_many_async_subscribers_need_no_more_connections_or_threads_than_one(kv_
             await asyncio.sleep(0.01)
         waiting.pop().cancel()
         threads = threading.active_count()
-        async with engine.connect():  # the pool has no connection left
+        of_repositories = AsyncEngine(on_mounted_pool(engine.sync_engine, TwinPool))
+        async with of_repositories.connect():  # the pool has no connection left
             kv.topic("room", int).publish(count)
             assert {entry.value for entry in await asyncio.gather(*waiting)} == {count}
         await localkv.close()

@@ -25,6 +25,8 @@ from qstore import (
     migrate,
     open_engine,
 )
+from qstore.backends.database.mounted_pools import on_mounted_pool
+from qstore.backends.database.side_pools import TwinPool
 from qstore.backends.files import store_in_file
 from tests.support.situations import ENGINES, STORES, disposed, host_engine, new_store, output_of, plain
 from tests.support.systems import only_linux
@@ -239,9 +241,10 @@ def test_a_pool_without_a_free_connection_raises_store_busy(store: str, tmp_path
     path = new_store(tmp_path, store)
     with disposed(host_engine(path, pool_size=1, max_overflow=0, pool_timeout=0.01)) as engine:
         operation = _each_operation(store, engine)[0]
-        with engine.connect():
+        of_repositories = on_mounted_pool(engine, TwinPool)
+        with of_repositories.connect():
             with pytest.raises(PoolTimeout):
-                engine.connect()
+                of_repositories.connect()
             with pytest.raises(StoreBusy, match=store):
                 operation()
         operation()
