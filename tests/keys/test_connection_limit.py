@@ -6,7 +6,7 @@ from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import create_engine, make_url
+from sqlalchemy import QueuePool, create_engine, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import AsyncLocalKvRepository, LocalKvRepository, LockLost
@@ -130,5 +130,6 @@ def test_a_release_uses_the_idle_connection_of_the_repositories(kv_url, kv, monk
     with account_with_one_connection(url, url.get_driver_name()) as limited, disposed(create_engine(limited)) as engine:
         with LocalKvRepository(engine).lock("report"):
             pass
+        assert isinstance(engine.pool, QueuePool)
         assert engine.pool.checkedin() == 0
     assert not kv.exists(KEY)
