@@ -67,12 +67,22 @@ def _copy_rows(engine: Engine, name: str, ids: list[int], *, has_own_keys: bool)
             connection.execute(table.insert(), copies)
 
 
+def _park_paused(engine: Engine, count: int) -> None:
+    """A worker parks these calls in batches, so they need no copies."""
+    pacing.tasks.pause(engine, pacing.reminder)
+    pacing.reminder.send_many(engine, [{"order": order} for order in range(count)])
+    draining = pacing.worker_engine(engine.url)
+    pacing.tasks.worker(sessionmaker(draining)).drain()
+    draining.dispose()
+
+
 KINDS: dict[str, Fill] = {
     "in a sleep": partial(_park_copies, pacing.sleeping),
     "for a signal": partial(_park_copies, pacing.paying, has_own_keys=True),
     "for another call": _send_dependents,
     "for a limit": partial(_park_copies, pacing.daily),
     "for a limit with by=": partial(_park_copies, pacing.daily_by_order, has_own_keys=True),
+    "for the end of a pause": _park_paused,
 }
 
 

@@ -11,6 +11,7 @@ from qstore.calls.ending import end_calls
 from qstore.calls.limits.admission import LimitQueue
 from qstore.calls.limits.backlogs import Backlogs
 from qstore.calls.parking import Parked, ParkedCall
+from qstore.calls.pausing import key_of, pause, row_for
 from qstore.calls.polling import Candidates, IdRange, Polls
 from qstore.calls.steps import Checkpoint, Steps
 from qstore.calls.stored import CallId
@@ -68,8 +69,11 @@ class Application:
         reasons = {
             "limit": limit.reason("waiting", resumes=False),
             "signal": ParkedCall("waiting", "signal", "paid", ""),
+            "pause": row_for("paused", key_of("paused"), resumes=False),
             "after": ParkedCall("waiting", "after", "default", "", polled, f'{{"default": [{polled}]}}'),
         }
+        if kind == "pause":
+            pause(stores, "paused", "")
         Parked(stores).park("default", ids, reasons[kind], DAY)
         with self.engine.begin() as connection:
             connection.exec_driver_sql(f"{COPY_STEPS} WHERE message_id >= {ids[0]}")
@@ -184,7 +188,7 @@ class Application:
 def nothing() -> None: ...
 
 
-@pytest.mark.parametrize("kind", ["limit", "signal", "after"])
+@pytest.mark.parametrize("kind", ["limit", "signal", "after", "pause"])
 @pytest.mark.parametrize("database", ["sqlite", POSTGRESQL, MYSQL])
 def test_a_poll_and_a_call_read_no_more_beside_many_waiting_calls(tmp_path, monkeypatch, database, kind):
     monkeypatch.setattr(scans, "QUICK", -math.inf)  # each scan pauses after its first run

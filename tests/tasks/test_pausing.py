@@ -9,6 +9,7 @@ from qstore import Limit, steps
 from qstore.activity import operations
 from qstore.calls import pausing
 from qstore.tasks.running import backlog
+from qstore.tasks.running.paused_tasks import PausedTasks
 from tests.support.application import BOTH_KINDS, only_sqlite
 from tests.support.conditions import wait_until
 from tests.tasks.defining import HOURLY, blocking, sleeper
@@ -110,6 +111,17 @@ def test_a_backlog_is_parked_in_batches(app):
     record.send_many(app.engine, values(range(100)))
     assert deliveries(app) == 1
     assert app.rows_of_waiting() == {"parked": 100}
+
+
+@only_sqlite
+def test_the_calls_of_other_tasks_do_not_read_the_pauses(app, monkeypatch):
+    app.tasks.pause(app.engine, app.recorder())
+    app.recorder(name="other").send(app.engine, "other")
+    checked = []
+    monkeypatch.setattr(PausedTasks, "check", lambda *arguments: checked.append(arguments))
+    app.drain()
+    assert app.calls == ["other"]
+    assert checked == []
 
 
 def test_pause_and_resume_are_part_of_the_transaction(app):
