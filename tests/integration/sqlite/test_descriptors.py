@@ -111,7 +111,8 @@ touched = []
 
 def audit(event, arguments):
     # os.stat is none of these: it opens nothing.
-    if event != "sqlite3.connect" and any(str(argument).startswith(path) for argument in arguments):
+    is_draft = str(arguments[:1]).endswith(".new',)")  # a new file is closed before it gets its name
+    if event != "sqlite3.connect" and not is_draft and any(str(argument).startswith(path) for argument in arguments):
         touched.append((event, arguments[0]))
 
 sys.addaudithook(audit)
