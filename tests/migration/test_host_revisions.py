@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+from argparse import Namespace
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -87,6 +88,7 @@ def test_a_revision_has_one_operation_for_the_stores_and_runs_on_both_databases(
         revisions.check(engine)
         assert migrate.check(engine, naming=NAMING) == ()
         use(engine)
+        revisions.config.cmd_opts = Namespace(x=["drop_data=yes"])
         revisions.downgrade(engine)
         assert tables(engine) == {"alembic_version"}
 

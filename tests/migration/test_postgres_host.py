@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from argparse import Namespace
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -65,6 +66,7 @@ def test_stores_in_a_named_schema_are_created_once(
     revisions.check(empty_schema)
     assert migrate.check(empty_schema, naming=Naming("qstore_", schema)) == ()
     stores.transport(empty_schema).publish("g", Event(kind="k"))
+    revisions.config.cmd_opts = Namespace(x=["drop_data=yes"])
     revisions.downgrade(empty_schema)
     migrate.upgrade(empty_schema, naming=stores.naming)
     revisions.upgrade(empty_schema)

@@ -12,8 +12,11 @@ from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from typing import Any
 from unittest import mock
+from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
 
 import uvicorn
+
+from qstore.cli.output import echo
 
 SESSIONS = [{"role": "admin"}, {"role": "support"}, {"role": "customer"}]
 
@@ -28,13 +31,19 @@ def get(port: int, address: str) -> tuple[int, str]:
 
 @contextmanager
 def one_visit() -> Iterator[None]:
-    """Let a server run until it has shown its overview, and not until Ctrl-C."""
+    """Let a server run until it has shown the overview at its printed URL, and not until Ctrl-C."""
 
-    async def visit(server: uvicorn.Server) -> None:
-        status, page = await asyncio.to_thread(get, server.servers[0].sockets[0].getsockname()[1], "/")
-        assert status == 200, page
+    async def visit(_: uvicorn.Server) -> None:
+        url = printed.call_args_list[0].args[0].split()[-1]
+        browser = build_opener(ProxyHandler({}), HTTPCookieProcessor())
+        with await asyncio.to_thread(browser.open, url, timeout=60) as response:
+            assert response.status == 200
 
-    with mock.patch.object(uvicorn.Server, "main_loop", visit), mock.patch("qstore.cli.web.GRACE", 60):  # for doctor
+    with (
+        mock.patch.object(uvicorn.Server, "main_loop", visit),
+        mock.patch("qstore.cli.web.echo", wraps=echo) as printed,
+        mock.patch("qstore.cli.web.GRACE", 60),  # for doctor
+    ):
         yield
 
 

@@ -129,8 +129,8 @@ def test_a_task_sends_with_a_role_that_cannot_write_the_localkv(shop, revoked):
     assert done == ["child"]
 
 
-def test_a_role_without_the_tables_of_calls_redrives_and_repairs(shop, tmp_path):
-    """The metadata of 0.5.0 lacks these tables, and so do grants that were made from it."""
+def test_a_role_without_the_tables_of_calls_repairs_but_does_not_redrive(shop, tmp_path):
+    """Only the steps of a dead call tell whether a redrive would pass its cleanup."""
     tasks, application, _ = shop
     work(tasks, application)
     tables = ", ".join(f"qstore_activity_{name}" for name in ("calls", "steps", "parked", "starts", "signals"))
@@ -138,9 +138,10 @@ def test_a_role_without_the_tables_of_calls_redrives_and_repairs(shop, tmp_path)
         connection.execute(f"REVOKE ALL ON {tables} FROM {application.username}")
     url = application.render_as_string(hide_password=False)
 
-    for arguments in (["dead-letters", url, "--redrive"], ["repair", url]):
-        done = command(*arguments, "--queue", "default", cwd=tmp_path)
-        assert done.returncode == 0, done
+    repaired = command("repair", url, "--queue", "default", cwd=tmp_path)
+    assert repaired.returncode == 0, repaired
+    refused = command("dead-letters", url, "--redrive", "--queue", "default", cwd=tmp_path)
+    assert "permission denied for table qstore_activity_steps" in refused.stderr
 
 
 def test_repair_moves_a_sequence_with_the_grants_and_otherwise_names_the_missing_one(shop):
