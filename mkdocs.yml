@@ -103,7 +103,6 @@ nav:
       - sql.md
       - benchmarks.md
       - upgrading.md
-      - older-releases.md
       - file-formats.md
       - stored-calls.md
       - Rare cases:

@@ -70,6 +70,6 @@ PREPARATIONS: dict[str, Callable[[], None]] = {
     "dashboard": secret_key,
     "middleware": server,
     "mysql": mysql_server,
-    "older-releases": data_directory,
+    "upgrading": data_directory,
     "postgresql": server,
 }
