@@ -60,11 +60,12 @@ nav:
           - windows.md
       - Tasks:
           - tasks.md
-          - slow-tasks.md
+          - transactions.md
           - retries.md
           - calls.md
           - limits.md
           - workflows.md
+          - replay.md
           - schedules.md
           - model-changes.md
           - testing.md
@@ -79,10 +80,6 @@ nav:
           - monitoring.md
           - troubleshooting.md
           - production.md
-  - How it works:
-      - leases.md
-      - replay.md
-      - open-transactions.md
   - Reference:
       - concepts.md
       - API:
