@@ -70,7 +70,6 @@ nav:
           - model-changes.md
           - testing.md
           - coming-from.md
-          - coming-from-arq.md
       - Operations:
           - workers.md
           - deploying.md

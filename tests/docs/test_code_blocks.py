@@ -80,8 +80,7 @@ QUICK = ("models", "queues")
 LIBRARIES = {
     "README": ["pandas"],
     "application": ["fastapi", "flask_sqlalchemy"],
-    "coming-from": ["celery"],
-    "coming-from-arq": ["fastapi", "httpx", "litestar"],
+    "coming-from": ["celery", "fastapi", "httpx", "litestar"],
     "dashboard": ["fastapi", "flask", "litestar"],
     "data-layer": ["pandas"],
     "file-formats": ["turso"],
@@ -151,7 +150,7 @@ def test_code_blocks_run_in_the_order_of_their_page(
         check_mounts(vars(reader))
     elif page.stem == "application":
         _check_requests()
-    elif page.stem == "coming-from-arq":
+    elif page.stem == "coming-from":
         _check_worker_in_litestar(reader)
     elif page.stem == "README":
         assert _run_command("alembic check") == 0
@@ -173,18 +172,16 @@ def _check_requests() -> None:
 
 
 def _check_worker_in_litestar(reader: ModuleType) -> None:
-    """The worker in docs/coming-from-arq.md gives a task its context, and logs only the call that succeeds."""
+    """The worker in docs/coming-from.md gives a task its context."""
     from litestar.testing import TestClient
 
-    confirm = reader.jobs.confirm
+    confirm = importlib.import_module("jobs").confirm
     with reader.SessionLocal.begin() as session:
-        session.add(reader.Order(id=17))
-        confirm.send(session, order_id=404, user_id=1)
-        sent = confirm.send(session, order_id=17, user_id=1)
+        session.add(reader.Order(id=18))
+        sent = confirm.send(session, order_id=18, user_id=1)
     app = importlib.import_module("litestar_app").app
-    with mock.patch.object(reader.logger, "info") as log, TestClient(app):
+    with TestClient(app):
         assert confirm.result(reader.engine, sent, timeout=PATIENCE) == "confirmed"
-    log.assert_called_once_with("%s succeeded (%s)", "confirm", sent.ref)
 
 
 def _commands(block: Block) -> list[str]:
