@@ -7,7 +7,7 @@ store. The *revision for calls* is the migration that adds the tables for calls 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from math import inf
@@ -23,7 +23,7 @@ from qstore.calls.causes import BY_CANCEL, Cause, cause_key
 from qstore.calls.filter import CallFilter, nested_name_error
 from qstore.calls.origins import Origin, SentCall, decode_sent
 from qstore.calls.places import Place, connected, rows_in, stored_name
-from qstore.calls.records import CallCount, CallPage, CallStatus, Progress, parse_ref
+from qstore.calls.records import CallPage, CallStatus, Progress, parse_ref
 from qstore.calls.rows import table
 from qstore.calls.search import Scan
 from qstore.calls.steps import COLUMNS, Checkpoint
@@ -48,9 +48,6 @@ BATCH = 500
 """The most calls that one statement reads by their ids, or that an action changes in one transaction of its own."""
 
 ALL = CallFilter()
-
-OnFound = Callable[[list[CallStatus]], object]
-"""A callback that gets the calls that a count has just read."""
 
 
 class _Located(NamedTuple):
@@ -242,42 +239,6 @@ class CallReader:
                 if not page.calls and not page.is_cut:
                     raise nested_name_error(name)
 
-    def count(
-        self,
-        filter: CallFilter = ALL,
-        cap: int | None = None,
-        *,
-        seconds: float = inf,
-        to: str | None = None,
-        note: OnFound | None = None,
-    ) -> CallCount:
-        """Count calls, up to `cap` and for about `seconds`.
-
-        `to`: "cancel", "retry" or "retry-steps", to count only the calls that this action would change.
-
-        The result also has the highest id that can match in each queue, so that an action can skip the calls sent
-        later.
-        """
-        number = 0
-        deadline = time.monotonic() + seconds
-        scans = [self._scan(queue, filter, to) for queue in self._queues_to_search(filter)]
-        most = HIGHEST_INTEGER if cap is None else cap
-        up_to = dict[str, int]()
-        while scans:
-            for scan in scans:
-                found = scan.step()
-                if found:
-                    number += len(found)
-                    up_to.setdefault(scan.queue.name, found[0].id)
-                    if note is not None:
-                        note(found)
-            scans = [scan for scan in scans if scan.last is not None]
-            if number > most or time.monotonic() >= deadline:
-                break
-        unread = {scan.queue.name: scan.last for scan in scans if scan.last is not None}
-        is_exact = not scans and number <= most
-        return CallCount(min(number, most), is_exact, unread | up_to)
-
     def _checkpoints(self, queue: Place, ids: Sequence[int]) -> tuple[dict[int, list[Checkpoint]], float]:
         """Return the checkpoints of the calls that have any, and in that case also the time of the store."""
         names = COLUMNS.split(", ")
@@ -330,15 +291,6 @@ class CallReader:
             if not _has_revision(queue):
                 with connected(queue) as connection:
                     ActivityRepository(connection, naming=queue.mount).require_calls()
-
-    def _scan(self, queue: Place, filter: CallFilter, to: str | None) -> Scan:
-        """Return a scan for the calls that match a filter, and that the action `to` would change."""
-        if to is None:
-            return Scan(queue, self._clock, filter)
-        action = check_choice("to", to, ("cancel", "retry", "retry-steps"))
-        if action == "retry-steps":
-            return Scan(queue, self._clock, filter, states=("dead",))
-        return Scan(queue, self._clock, filter, states=("queued", "running", "dead"), to_retry=action == "retry")
 
     def _with_progress(self, calls: list[CallStatus]) -> list[CallStatus]:
         """Return the calls, each running call with the progress that its current attempt has reported."""

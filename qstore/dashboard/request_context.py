@@ -37,6 +37,13 @@ class KeyCount:
     age: float = 0.0
 
 
+class RefusedValue(NamedTuple):
+    """The text that an operator has typed, and why it was refused."""
+
+    text: str
+    problem: str
+
+
 class Words(NamedTuple):
     """The terms that a page uses for a message, its kind, its payload, the return of a dead letter, and a lease."""
 
@@ -65,6 +72,8 @@ class RequestContext:
     count_keys: Callable[[str, str], KeyCount | None] = lambda *_: None
     """Takes the name of a localkv and a prefix. Returns None while their first count runs in the background."""
     read_task_names: Callable[[View], Sequence[str]] = lambda _: ()
+    refused: RefusedValue | None = None
+    """Set if the page answers a form, and shows it again."""
 
     @cached_property
     def task_names(self) -> Sequence[str]:

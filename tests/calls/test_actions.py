@@ -8,6 +8,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 import qstore
 from qstore.calls import operations
 from qstore.calls.filter import CallFilter
+from qstore.calls.selection import Action
 from tests.calls.scene import Scene
 from tests.support.application import no_statements, only_sqlite
 
@@ -21,7 +22,7 @@ pytestmark = [
 def test_cancel_all_counts_the_calls_that_it_has_cancelled(scene, monkeypatch):
     monkeypatch.setattr(operations, "BATCH", 3)
     refs, other = scene.each_state(), scene.send("refund")
-    assert scene.calls.count(CallFilter(task="charge"), to="cancel").number == 4
+    assert scene.calls.matching(Action("cancel"), CallFilter(task="charge")).count == 4
     assert scene.ask("cancel_all", task="charge") == 4
     kept = {name: scene.state(ref) for name, ref in refs.items() if scene.state(ref) != "cancelled"}
     assert (kept, scene.state(other)) == ({"succeeded": "succeeded", "expired": "expired"}, "queued")
@@ -32,7 +33,7 @@ def test_cancel_all_counts_the_calls_that_it_has_cancelled(scene, monkeypatch):
 def test_retry_all_changes_only_delayed_and_dead_calls(scene):
     refs = scene.each_state()
     before = {name: scene.ask("status", ref) for name, ref in refs.items()}
-    assert scene.calls.count(CallFilter(task="charge"), to="retry").number == 2
+    assert scene.calls.matching(Action("retry"), CallFilter(task="charge")).count == 2
     assert scene.ask("retry_all", task="charge") == 2
     after = {name: scene.ask("status", ref) for name, ref in refs.items()}
     assert [name for name in refs if before[name] != after[name]] == ["dead"]
@@ -45,7 +46,7 @@ def test_only_a_retry_by_ref_starts_a_call_that_is_planned_for_later(each_app):
     app, scene = each_app, Scene(each_app, "default")
     planned = app.recorder().options(delay=3600).send(app.engine)
 
-    assert scene.calls.count(CallFilter(task="record"), to="retry").number == 0
+    assert scene.calls.matching(Action("retry"), CallFilter(task="record")).count == 0
     assert scene.ask("retry_all", task="record") == 0
     assert scene.ask("retry_all", state="queued") == 0
     assert scene.queue.count_ready() == 0
@@ -57,7 +58,7 @@ def test_actions_by_ref_leave_other_messages_alone(sync_scene):
     scene, no_call = sync_scene, sync_scene.store('{"cancelled":true}')
     scene.queue.dead_letter(scene.take(), "no kind")
     refs = scene.each_state()
-    assert scene.calls.retry([no_call, refs["dead"], refs["running"], "nothing"]).changed == 1
+    assert scene.calls.apply_to_refs(Action("retry"), [no_call, refs["dead"], refs["running"], "nothing"]).changed == 1
     assert scene.calls.cancel([no_call, refs["dead"], refs["dead"], refs["expired"]]) == 1
     assert scene.app.reasons(scene.name) == ["no kind"]
 
@@ -81,7 +82,7 @@ def test_with_an_engine_others_write_between_the_batches(sync_scene, monkeypatch
         if len(seen) == 1:
             scene.take()
 
-    assert scene.calls.cancel_all(CallFilter(state="queued"), write).changed == 4
+    assert scene.calls.apply_to_matches(Action("cancel"), CallFilter(state="queued"), write).changed == 4
     assert seen == [(1, 5, 1), (3, 5, 3), (5, 5, 4)]
     assert [scene.state(ref) for ref in (first, *later)] == ["running", "queued", "queued", "queued"]
 

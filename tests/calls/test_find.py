@@ -16,7 +16,6 @@ import qstore
 from qstore.calls import search
 from qstore.calls.filter import CallFilter
 from qstore.calls.operations import Calls
-from qstore.calls.records import CallCount
 from tests.calls.scene import Scene
 from tests.support.application import no_statements
 from tests.tasks.kinds import mysql_in_ci
@@ -99,9 +98,6 @@ def test_a_search_whose_time_is_over_says_how_far_it_has_looked(sync_scene, monk
     assert (page.calls, page.is_cut, page.looked_at) == ([], True, 4)
     rest = scene.calls.find(wanted, after=page.next)
     assert ([call.ref for call in rest.calls], rest.is_cut, rest.next) == ([first], False, None)
-    assert scene.calls.count(wanted, seconds=0) == CallCount(0, is_exact=False)
-    assert scene.calls.count(cap=10) == CallCount(10, is_exact=True)
-    assert scene.calls.count(cap=9) == CallCount(9, is_exact=False)
 
 
 def test_only_rows_with_the_wanted_text_are_parsed(sync_scene, monkeypatch):

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import select, text
 
 from qstore import open_view
-from qstore.calls.filter import CallFilter
+from qstore.calls.selection import Action, Seen
 from qstore.queues.internals import internals
 from tests.calls.scene import Scene, id_of
 
@@ -93,7 +93,7 @@ def test_all_readers_agree_about_a_message(each_database, name, case):
 
     status = scene.ask("status", ref)
     assert (status.state, status.attempts) == as_call
-    assert scene.calls.count(CallFilter(), to="retry").number == (state == "delayed")
+    assert scene.calls.named(Action("retry"), [f"{scene.queue.name}:{id}"]).count == (state == "delayed")
     with scene.app.sessions() as session:
         assert session.execute(select(scene.tasks.Call.state, scene.tasks.Call.attempts)).all() == [as_call]
 
@@ -113,5 +113,7 @@ def test_all_readers_agree_about_a_message(each_database, name, case):
             assert connection.execute(text("SELECT state, attempts FROM qstore_calls_view")).all() == [as_call]
 
     # The dashboard changes a message only if it still has the state that the page has shown.
-    assert internals(scene.queue).change_if("delete", id, ("another state", 0)) == (state, case.attempts)
+    assert internals(scene.queue).release_if(id, ("another state", 0)) == (state, case.attempts)
+    [message] = scene.queue.peek([id])
+    assert Seen(message.is_in_flight, message.attempts) == Seen(state == "in flight", case.attempts)
     assert scene.queue.make_due([id]) == (state == "delayed")

@@ -73,13 +73,14 @@ def test_the_command_retries_many_calls_from_a_step_and_explains_its_refusals(ap
     assert "undone" not in run(app, "retry", "--task", "mails")
     assert "one ref or filters" in run(app, "retry", first.ref, early.ref, "--from-step", "card", code=1)
     assert "expected refs, or at least one" in run(app, "retry", "--from-step", "card", code=1)
-    assert "from the step 'card'?" in run(app, "retry", "--state", "dead", "--from-step", "card", code=1)
+    assert "from the step '<flight>'?" in run(app, "retry", "--state", "dead", "--from-step", "<flight>", code=1)
     said = run(app, "retry", "--state", "dead", "--from-step", "card", "--yes", "--json", code=1)
     assert '{"retried": 0, "refused": 4}' in said
     assert f"{first.ref} and 1 more: the earlier step '<flight>' was undone" in said
 
     said = run(app, "retry", "--state", "dead", "--from-step", "<flight>", "--yes", code=1)
-    assert f"2 calls retried 2 calls refused: {early.ref}: expected one of the stored steps 'quote'" in said
+    assert "2 calls retried, 2 refused" in said
+    assert f"leaves 2 calls dead: {early.ref}: expected one of the stored steps 'quote'" in said
     assert f"{half.ref}: the step '<flight>' would lose its pending undo" in said
     assert sorted(trips.work()) == sorted(["flight", "card", "hotel"] * 2)
 
@@ -91,14 +92,14 @@ def test_the_dashboard_retries_many_calls_from_a_step_once(app, trips):
         address = visit("calls?state=dead").link("Retry all that match")
         plain = visit(address)
         assert "and 1 more: the call has undone its steps" in plain.text
-        assert 'name="from_step" value="&lt;flight&gt;"' in plain.source
+        assert "from_step=%3Cflight%3E" in plain.link("Retry from “<flight>”")
         assert visit(f"{address}&from_step=card").forms == []
-        page = visit(f"{address}&from_step=<flight>")
+        page = visit(f"{plain.forms[0]}&step=<flight>", "POST")  # a typed step, and the main button
         assert "Retry 2 calls from “<flight>”?" in page.text
         assert f"{half.ref}: the step '<flight>' would lose its pending undo" in page.text
         assert "Retried 2 calls." in visit(page.forms[0], "POST").text
         assert trips.work("hotel").count("flight") == 2
-        visit(page.forms[0], "POST")  # the calls have died again since the confirmation
+        visit(page.forms[0].replace("token=", "token=other"), "POST")  # the calls have died again since
     assert trips.work() == []
 
 
@@ -127,7 +128,7 @@ def test_a_button_lists_the_steps_and_retries_what_it_showed(app, trips, button,
         app.tasks.retry(app.engine, sent)
         visit(address, status=404)
         trips.work()
-        visit(outdated.forms[0], "POST", status=409)
+        assert "Skipped 1 call" in visit(outdated.forms[0], "POST").text
         assert "Retried 1 call." in visit(visit(address).forms[0], "POST").text
     assert trips.work() == again
 

@@ -11,7 +11,7 @@ from qstore import dashboard, open_view
 from qstore.cli.commands import app as program
 from qstore.dashboard.pages import PAGES
 from tests.support import mysql, mysql_calls
-from tests.support.dashboard_calls import act, contents, text_of
+from tests.support.dashboard_calls import act, confirm, contents, text_of
 from tests.support.dashboard_pages import browsing, crawl
 from tests.support.marks import exhaustive
 from tests.support.mysql_views import copied, fill_file
@@ -113,17 +113,17 @@ def test_the_actions_of_the_dashboard(place):
     with closing(dashboard.wsgi(place, authorize=lambda _: "write")) as app:
         for queue, held, delayed in (("mails", 4, 3), ("orders", 3, 5)):
             with open_view(place) as view:
-                shown = {id: view.browse.message(queue, id) or {} for id in (held, delayed)}
-            for action, id in (("delete", held), ("release", delayed)):
-                done = act(app, action, queue, id=id, state=shown[id]["state"], attempt=shown[id]["attempt"])
-                assert done.status_code == 303, text_of(done)
-            assert act(app, "redrive", queue, id=1).status_code == 303
-            assert act(app, "delete-dead", queue, up_to=2).status_code == 303
+                shown = view.browse.message(queue, delayed) or {}
+            done = act(app, "release", queue, id=delayed, state=shown["state"], attempt=shown["attempt"])
+            assert done.status_code == 303, text_of(done)
+            assert confirm(app, "delete", queue=queue, id=held)().status_code == 303
+            assert confirm(app, "redrive", queue=queue, id=1)().status_code == 303
+            assert confirm(app, "delete-dead", queue=queue)().status_code == 303
             assert act(app, "resume", queue).status_code == 303
             found = contents(place, queue)
             assert (found["dead"], found["pauses"]) == ([], [])
             assert [found["messages"].get(id) for id in (1, 2, held, delayed)] == ["ready", None, None, "ready"]
-        assert act(app, "cancel", "mails", id=6).status_code == 303
+        assert confirm(app, "cancel", queue="mails", id=6)().status_code == 303
         assert 6 not in contents(place, "mails")["messages"]
 
 

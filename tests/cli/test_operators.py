@@ -131,12 +131,12 @@ def test_dead_letters_are_changed_in_batches(
             raise StoreBusy("locked")
         return change(self, ids)
 
-    monkeypatch.setattr("qstore.cli.dead_letter_changes.BATCH", 2)
+    monkeypatch.setattr("qstore.calls.operations.BATCH", 2)
     monkeypatch.setattr(LocalQueueRepository, method, record)
     command = "dead-letters", place, option, "--yes", "--store", "localqueue"
     assert run(*command, "-n", 3).startswith("localqueue: 3 ")
     assert run(*command, 9, 5, 4).startswith("localqueue: 3 ")
-    assert "stopped after 2 were" in CliRunner().invoke(app, [str(each) for each in command]).output
+    assert "Stopped after 2 of 5." in CliRunner().invoke(app, [str(each) for each in command]).output
     assert run(*command).startswith("localqueue: 3 ")
     assert batches == [[1, 2], [3], [4, 5], [9], [6, 7], [8, 10], [8, 10], [11]]
 

@@ -15,7 +15,7 @@ from starlette.applications import Starlette
 from starlette.responses import RedirectResponse
 
 from qstore import InvalidType, LocalQueueRepository, dashboard
-from tests.support.dashboard_calls import FORM, SAME_ORIGIN, act, add, call, contents, text_of
+from tests.support.dashboard_calls import FORM, SAME_ORIGIN, act, add, call, contents, counted, text_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
@@ -26,9 +26,10 @@ def every_action(queue: LocalQueueRepository) -> list[tuple[str, dict[str, Any]]
     """Return forms that would each change something."""
     dead, taken = add(queue, dead="timeout"), add(queue)
     queue.pause("incident")
-    on_dead = [(action, fields) for action in ("redrive", "delete-dead") for fields in ({"id": dead}, {"up_to": dead})]
-    shown = {"id": taken, "state": "in flight", "attempt": 1}
-    return [*on_dead, ("release", shown), ("delete", shown), ("pause", {"note": "x"}), ("resume", {})]
+    on_dead = [(action, {"calls": counted("localqueue", dead=[dead])}) for action in ("redrive", "delete-dead")]
+    release = "release", {"id": taken, "state": "in flight", "attempt": 1}
+    delete = "delete", {"calls": counted("localqueue", running=[taken])}
+    return [*on_dead, release, delete, ("pause", {"note": "x"}), ("resume", {})]
 
 
 @both
@@ -148,6 +149,6 @@ def test_each_response_has_the_headers_that_protect_it(create: Any, kind: str) -
 
 @both
 def test_a_large_form_is_refused(create: Any, queue: LocalQueueRepository, tmp_path: Path, kind: str) -> None:
-    body = b"action=pause&queue=localqueue&note=" + b"x" * 70_000
+    body = b"action=pause&queue=localqueue&note=" + b"x" * 1_100_000
     assert call(create(kind=kind), "/act", SAME_ORIGIN | FORM, method="POST", body=body).status_code == 413
     assert contents(tmp_path, "localqueue")["pauses"] == []

@@ -10,31 +10,26 @@ import pytest
 from sqlalchemy import Engine, MetaData, create_engine
 
 from qstore import LocalQueueRepository, StoreBusy, TransportRepository, migrate, mount
-from qstore.dashboard.actions import messages
-from qstore.queues.internals import QueueInternals
-from tests.support.dashboard_calls import FORM, SAME_ORIGIN, act, add, call, contents, text_of
+from qstore.calls import operations
+from tests.support.dashboard_calls import FORM, SAME_ORIGIN, act, add, call, confirm, contents, counted, text_of
 
 
 def try_each_action(app: Any, queue: Any, target: Any, *, has_tasks: bool = False) -> None:
     name = queue.name
-    first, second, third, fourth = (add(queue, dead=reason) for reason in ("a", "b", "timeout", "timeout"))
+    first, second, third, fourth = (add(queue, dead=reason) for reason in ("a", "b", "timeout", "refused"))
     released, deleted = add(queue), add(queue)
-    forms: list[tuple[str, dict[str, Any]]] = [
-        ("redrive", {"id": first}),
-        ("delete-dead", {"id": second}),
-        ("redrive", {"reason": "time", "up_to": third}),
-        ("release", {"id": released, "state": "in flight", "attempt": 1}),
-        ("delete", {"id": deleted, "state": "in flight", "attempt": 1}),
-        ("pause", {"note": "incident"}),
-    ]
-    for action, fields in forms:
-        done = "retry" if action == "redrive" and has_tasks else action
-        assert act(app, action, name, **fields).location == f"./?done={done}&count=1"
+    assert confirm(app, "delete", queue=name, id=deleted)().location.endswith("done=delete&count=1")
+    redriven = "retry" if has_tasks else "redrive"
+    assert confirm(app, "redrive", queue=name, id=first)().location.endswith(f"done={redriven}&count=1")
+    assert confirm(app, "delete-dead", queue=name, id=second)().location.endswith("done=delete-dead&count=1")
+    assert confirm(app, "redrive", queue=name, reason="time")().location.endswith(f"done={redriven}&count=1")
+    assert act(app, "release", name, id=released, state="in flight", attempt=1).location == "./?done=release&count=1"
+    assert act(app, "pause", name, note="incident").location == "./?done=pause&count=1"
     ready = dict.fromkeys((first, third, released), "ready")
     assert contents(target, name) == {"messages": ready, "dead": [fourth], "pauses": ["incident"]}
-    assert act(app, "delete-dead", name, up_to=fourth).location == "./?done=delete-dead&count=1"
+    assert confirm(app, "delete-dead", queue=name)().location.endswith("done=delete-dead&count=1")
     assert act(app, "resume", name).location == "./?done=resume&count=1"
-    assert act(app, "delete", name, id=deleted, state="in flight", attempt=1).status_code == 409
+    assert act(app, "delete", name, calls=counted(name, running=[deleted])).location.endswith("count=0&skipped=1")
     assert contents(target, name) == {"messages": ready, "dead": [], "pauses": []}
 
 
@@ -55,6 +50,7 @@ def test_each_action_in_a_data_directory(create: Any, tmp_path: Path) -> None:
         try_each_action(create(kind="asgi"), transport, tmp_path)
 
 
+@pytest.mark.usefixtures("without_doctor")
 def test_each_action_with_an_engine_on_the_file_of_a_named_queue(create: Any, tmp_path: Path) -> None:
     engine = create_engine(f"sqlite:///{tmp_path}/mail.localqueue.sqlite")
     with LocalQueueRepository.open(tmp_path, name="mail") as mail:
@@ -62,47 +58,47 @@ def test_each_action_with_an_engine_on_the_file_of_a_named_queue(create: Any, tm
     engine.dispose()
 
 
-def test_a_bulk_action_changes_only_what_matches_up_to_the_confirmed_id(
+def test_a_bulk_action_changes_only_what_its_confirmation_has_counted(
     create: Any, queue: LocalQueueRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(messages, "BATCH", 2)
+    monkeypatch.setattr(operations, "BATCH", 2)
     app, reason = create(), "a\nb & c+d\r\n"
     kept = [add(queue, dead="a\r\nb & c+d\r\n"), add(queue, dead=reason, kind="sms")]
-    *_, up_to = (add(queue, dead=reason) for _ in range(5))
+    for _ in range(5):
+        add(queue, dead=reason)
+    press = confirm(app, "delete-dead", queue="localqueue", exact_reason=reason, kind="mail")
     kept.append(add(queue, dead=reason))
-    unnamed = add(queue, dead="")
-    assert act(app, "delete-dead", "localqueue", older_than="1h", up_to=unnamed).location.endswith("count=0")
-    assert act(app, "delete-dead", "localqueue", exact_reason="", up_to=unnamed).location.endswith("count=1")
-    response = act(app, "delete-dead", "localqueue", exact_reason=reason, kind="mail", up_to=up_to)
-    assert response.location.endswith("count=5")
+    add(queue, dead="")
+    assert "No dead letter matches" in text_of(call(app, "/confirm?action=delete-dead&queue=localqueue&older_than=1h"))
+    assert confirm(app, "delete-dead", queue="localqueue", exact_reason="")().location.endswith("count=1")
+    assert press().location.endswith("count=5")
     assert contents(tmp_path, "localqueue")["dead"] == kept
 
 
 def test_a_bad_form_changes_nothing(create: Any, queue: LocalQueueRepository, tmp_path: Path) -> None:
     app, dead = create(), add(queue, dead="timeout")
+    calls = f"calls={counted('localqueue', dead=[dead])}"
     errors = {
-        "": "expected an id, or up_to",
-        "up_to=9&reasn=other": "found 'reasn'",
-        "up_to=9&reason=other&reason=time": "found 'reason' again",
-        "up_to=9&reason=": "reason: expected at least 1 byte",
-        "up_to=9&kind=": "kind: expected at least 1 byte",
-        "up_to=9&reason=%ff": "expected UTF-8",
-        "up_to=9&older_than=soon": "found 'soon'",
-        "up_to=": "up_to: expected the id",
-        "up_to=9&id=1": "found both",
-        "id=one": "found 'one'",
-        f"id={2**63}": "id: expected",
-        "id=1&back=//other.example/": "back: expected a page",
-        "id=1&back=https://other.example/": "back: expected a page",
-        "id=1&back=../admin": "back: expected a page",
+        "": "calls: expected this field",
+        f"{calls}&reason=other": "found 'reason'",
+        f"{calls}&bulk=1&bulk=1": "found 'bulk' again",
+        f"{calls}&bulk=yes": "found 'yes'",
+        f"{calls}&back=%ff": "expected UTF-8",
+        "calls=": "expected the calls that a page has counted",
+        "calls=é": "expected the calls that a page has counted",
+        calls[:-12]: "expected the calls that a page has counted",
+        f"calls={counted('localqueue', dead=[2**63])}": "calls: expected",
+        f"calls={counted('other', dead=[dead])}": "expected one of localqueue",
+        f"{calls}&back=//other.example/": "back: expected a page",
+        f"{calls}&back=https://other.example/": "back: expected a page",
+        f"{calls}&back=../admin": "back: expected a page",
     }
     for body, error in errors.items():
         url = "/act?action=delete-dead&queue=localqueue"
         response = call(app, url, SAME_ORIGIN | FORM, method="POST", body=body.encode())
         assert (response.status_code, error in text_of(response)) == (400, True), body
-    as_json = call(app, f"{url}&up_to=9", SAME_ORIGIN, method="POST", body=b'{"reason": "other"}')
+    as_json = call(app, f"{url}&{calls}", SAME_ORIGIN, method="POST", body=b'{"reason": "other"}')
     assert as_json.status_code == 415
-    assert "expected one of localqueue" in text_of(act(app, "delete-dead", "other", id=dead))
     assert "found 'purge'" in text_of(act(app, "purge", "localqueue"))
     assert contents(tmp_path, "localqueue")["dead"] == [dead]
 
@@ -119,19 +115,20 @@ def test_a_bulk_action_that_fails_midway_says_how_many_it_has_changed(
     create: Any, queue: LocalQueueRepository, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     *_, last = (add(queue, dead="timeout") for _ in range(3))
-    change = QueueInternals.change_dead
+    redrive = LocalQueueRepository.redrive
 
-    def failing(self: Any, name: Any, ids: list[int], dead_by: float) -> int:
+    def failing(self: Any, ids: list[int]) -> int:
         if last in ids:
             raise StoreBusy("locked")
-        return change(self, name, ids, dead_by)
+        return redrive(self, ids)
 
-    monkeypatch.setattr(messages, "BATCH", 2)
-    monkeypatch.setattr(QueueInternals, "change_dead", failing)
-    response = act(create(), "redrive", "localqueue", up_to=last)
+    monkeypatch.setattr(operations, "BATCH", 2)
+    monkeypatch.setattr(LocalQueueRepository, "redrive", failing)
+    response = confirm(create(), "redrive", queue="localqueue")()
     assert response.status_code == 503
-    assert "Stopped after 2 were returned to the queue" in text_of(response)
-    assert "failed after 2 changed: locked" in caplog.text
+    assert "Stopped after 2 of 3." in text_of(response)
+    assert "redrive bulk='1' calls='localqueue:1, localqueue:2, localqueue:3'" in caplog.text
+    assert "failed: Stopped after 2 of 3." in caplog.text
     assert queue.count_ready() == 2
 
 

@@ -13,7 +13,7 @@ from tests.support.marks import exhaustive
 
 pytest.importorskip("playwright", reason="the extra test-all contains it")
 
-from playwright.sync_api import Browser, Dialog, Locator, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Dialog, Locator, Page, expect
 from sqlalchemy import Engine
 from sqlalchemy.orm import DeclarativeBase, sessionmaker
 from werkzeug import Response
@@ -22,7 +22,7 @@ import qstore
 from qstore import steps
 from qstore.tasks.schedules.in_code import Ticker
 from tests.dashboard import served
-from tests.support.chromium import CHROMIUM, OFFLINE
+from tests.dashboard.launching import launched
 
 pytestmark = pytest.mark.slow
 
@@ -64,11 +64,7 @@ tasks.schedule(send_mail, cron="0 4 * * *", arguments={"to": "report@example.org
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    """Playwright runs an event loop in this thread. It must end before other files call `asyncio.run`."""
-    if CHROMIUM is None:
-        pytest.skip("Chromium is not on PATH")
-    expect.set_options(timeout=30_000)
-    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=CHROMIUM, args=OFFLINE) as browser:
+    with launched() as browser:
         yield browser
 
 
@@ -280,6 +276,38 @@ def test_the_refresh_waits_while_a_call_is_ticked(page: Page, shop: Engine) -> N
     box.uncheck()
     box.blur()
     expect(link(page, new.ref)).to_be_visible()
+
+
+@pytest.mark.parametrize("address", ["calls", "dead-letters?queue=mails"])
+def test_the_boxes_stay_ticked_on_the_way_back_from_a_confirmation(page: Page, address: str) -> None:
+    page.goto(urljoin(page.url, address))
+    page.get_by_label("Tick mails:2").check()
+    button(page, "Retry ticked").click()
+    link(page, "Back").click()
+    expect(page.get_by_role("checkbox", name="Tick", checked=True)).to_have_value("mails:2")
+    page.get_by_label("Tick mails:2").uncheck()
+    page.get_by_label("Tick mails:3").check()
+    button(page, "Cancel ticked").click()
+    expect(button(page, "Cancel 1 call")).to_be_visible()
+    page.go_back()
+    expect(page.get_by_role("checkbox", name="Tick", checked=True)).to_have_value("mails:3")
+
+
+def test_the_button_of_a_bulk_retry_follows_the_typed_step(page: Page, shop: Engine) -> None:
+    page.goto(urljoin(page.url, "confirm?action=retry&state=dead"))
+    page.get_by_label("From the step").fill("reserve")
+    button(page, "Check this step").click()
+    expect(page.get_by_text("A retry from this step leaves 4 calls dead")).to_be_visible()
+    assert mails(shop) == ([], [1, 2, 3, 4])
+
+
+def test_a_refresh_drops_the_banner(page: Page, shop: Engine) -> None:
+    page.goto(urljoin(page.url, "queue?name=mails"))
+    button(page, "Pause").click()
+    expect(page.get_by_role("status")).to_have_text("Paused the queue.")
+    tasks.repository(shop, "mails").resume()
+    expect(button(page, "Pause")).to_be_visible()
+    expect(page.get_by_role("status")).to_have_count(0)
 
 
 def test_an_operator_runs_a_schedule_now(page: Page, shop: Engine) -> None:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
+from importlib import import_module
 
 import pytest
 from sqlalchemy import MetaData
 from sqlalchemy.orm import sessionmaker
 
 import qstore
-from tests.support.dashboard_calls import act
+from tests.support.dashboard_calls import act, counted
 from tests.support.dashboard_pages import browsing
 
 pytestmark = [
@@ -78,11 +79,20 @@ def test_the_calls_that_the_confirmation_names_are_cancelled_too(engine, order, 
     with browsing(engine) as visit:
         page = visit(f"confirm?action={query}")
         assert "2 waiting calls will be cancelled too: default:2, orders:1." in page.text
+        assert 'orders:1 queued <x-ship> customer="ada"' in page.text
+        assert page.link("orders:1") == "call?ref=orders%3A1"
         assert page.link("Back") is not None
         assert len(page.forms) == 1
         visit(page.forms[0], "POST")
     work(engine)
     assert states(engine, order) == ["cancelled"] * 3
+
+
+def test_the_affected_calls_are_named_without_their_arguments_if_payloads_are_hidden(engine, order):
+    with browsing(engine, show_payloads=False) as visit:
+        page = visit("confirm?action=cancel&task=pay")
+    assert "orders:1 queued <x-ship>" in page.text
+    assert "customer" not in page.source
 
 
 @pytest.mark.parametrize("query", CANCELLATIONS)
@@ -100,7 +110,7 @@ def test_cancel_of_a_call_without_waiting_calls_asks_with_one_button(engine):
     call = notify.send(engine)
     with browsing(engine) as visit:
         page = visit(visit(f"call?ref={call.ref}").link("Cancel"))
-        assert f"Cancel the call {call.ref}?" in page.text
+        assert f"Cancel 1 call? This gives it up. You cannot undo it. Call{call.ref} queued" in page.text
         assert "waiting" not in page.text
         assert len(page.forms) == 1
         assert f"Call {call.ref} queued" in visit(page.link("Back")).text
@@ -112,8 +122,8 @@ def test_an_outdated_cancellation_says_so(engine, order):
         address = visit(f"call?ref={payment.ref}").link("Cancel")
         page = visit(address)
         tasks.cancel(engine, payment)
-        assert "Now its state is cancelled" in visit(page.forms[0], "POST", status=409).text
-        assert "is not queued, running or dead" in visit(address, status=404).text
+        assert "Skipped 1 call whose state had changed" in visit(page.forms[0], "POST").text
+        assert "no longer has the call" in visit(address, status=404).text
     assert states(engine, waiting) == ["queued", "queued"]
 
 
@@ -133,7 +143,7 @@ def test_dead_letters_of_a_plain_queue_cannot_be_cancelled(queue, tmp_path, crea
     with browsing(tmp_path) as visit:
         assert "Cancel" not in visit("dead-letters").text
         assert "a queue of tasks" in visit("confirm?action=cancel&queue=localqueue&id=1", status=400).text
-    assert act(create(), "cancel-dead", "localqueue", up_to=1).status_code == 400
+    assert act(create(), "cancel", "", calls=counted("localqueue", dead=[1])).status_code == 400
 
 
 def test_retry_says_so_if_the_deadline_has_passed_since_the_page_was_loaded(engine):
@@ -152,7 +162,7 @@ def test_retry_says_so_if_the_deadline_has_passed_since_the_page_was_loaded(engi
 
 @pytest.mark.parametrize("query", [*CANCELLATIONS, *DELETIONS, "redrive&queue=default", "retry&task=pay"])
 def test_the_ordinary_button_works_if_the_effects_are_unknown(engine, order, query, monkeypatch):
-    monkeypatch.setattr("qstore.dashboard.forecast.effects_of", fail)
+    monkeypatch.setattr("qstore.explore.actions.effects_of", fail)
     with browsing(engine) as visit:
         page = visit(f"confirm?action={query}")
         assert "<x-disk> is broken" in page.text
@@ -194,7 +204,7 @@ def test_pages_say_if_they_show_or_count_only_some_waiting_calls(engine, monkeyp
     with browsing(engine) as visit:
         assert "4 calls. These are the first 2." in visit("waiting?ref=default:1").text
         monkeypatch.setattr("qstore.dashboard.pages.waiters.MOST_FOR_PAGE", 3)
-        monkeypatch.setattr("qstore.dashboard.forecast.MOST_FOR_PAGE", 3)
+        monkeypatch.setattr(import_module("qstore.dashboard.pages.confirm"), "MOST_FOR_PAGE", 3)
         listing = visit("waiting?ref=default:1")
         assert "At least 3 calls" in listing.text
         assert "This count is partial" in listing.text
@@ -205,14 +215,7 @@ def test_pages_say_if_they_show_or_count_only_some_waiting_calls(engine, monkeyp
     assert states(engine, waiting) == ["cancelled"] * 4
 
 
-@pytest.mark.parametrize(
-    ("action", "fields"),
-    [
-        ("cancel", {"id": 1, "ask": 1}),
-        ("cancel-dead", {}),
-        ("redrive", {"up_to": 1, "ask": 1}),
-    ],
-)
-def test_a_bad_form_changes_nothing(engine, order, create, action, fields):
-    assert act(create(engine), action, "default", **fields).status_code == 400
+@pytest.mark.parametrize(("action", "ids"), [("cancel", [1]), ("retry", [1, 2])])
+def test_a_bad_form_changes_nothing(engine, order, create, action, ids):
+    assert act(create(engine), action, "", calls=counted("default", dead=ids), ask=1).status_code == 400
     assert states(engine, order) == ["dead", "queued", "queued"]

@@ -2,14 +2,15 @@
 
 import re
 from concurrent.futures import ThreadPoolExecutor
-from html import unescape
+from functools import partial
+from uuid import uuid4
 
 import pytest
 from sqlalchemy import MetaData
 
 from qstore import Event, LocalQueueRepository, migrate, mount
-from qstore.explore.browse.dead_letters import DeadLetters
-from tests.support.dashboard_calls import SAME_ORIGIN, add, call, contents, text_of
+from tests.support.dashboard_calls import SAME_ORIGIN, act, add, call, contents, text_of
+from tests.support.dashboard_pages import Html
 
 pytestmark = [pytest.mark.exhaustive_if(empty_engine="postgresql"), pytest.mark.slow]
 
@@ -35,8 +36,9 @@ def add_delayed(queue, group="a"):
 
 
 def button(app, page):
-    address = unescape(re.findall(r'<form method="post" action="([^"]*)"', call(app, page).get_data(as_text=True))[0])
-    return lambda: call(app, f"/{address}", SAME_ORIGIN, method="POST")
+    address = Html(call(app, page).get_data(as_text=True)).forms[0]
+    # Each click has another token, as if it were that of another operator.
+    return lambda: call(app, re.sub("token=[^&]*", f"token={uuid4()}", f"/{address}"), SAME_ORIGIN, method="POST")
 
 
 def assert_refused(response, reason):
@@ -45,19 +47,20 @@ def assert_refused(response, reason):
 
 def test_release_and_delete_need_the_state_that_their_page_showed(mounted, empty_engine, create):
     app, id = create(empty_engine), add_delayed(mounted)
-    page, question = f"/message?queue={mounted.name}&id={id}", f"/confirm?action=delete&queue={mounted.name}&id={id}"
-    release, delete = button(app, page), button(app, question)
+    question = f"/confirm?action=delete&queue={mounted.name}&id={id}"
+    delete = button(app, question)
+    release = partial(act, app, "release", mounted.name, id=id, state="delayed", attempt=1)
     assert release().status_code == 303
     assert_refused(release(), "Now it is due")
     take(mounted)
     assert_refused(release(), "as queued. Now it is running")
-    assert_refused(delete(), "as queued. Now it is running")
+    assert delete().location.endswith("count=0&skipped=1")
     release = button(app, question.replace("delete", "release"))
     assert release().status_code == 303
     take(mounted)
     assert_refused(release(), "A worker has taken it again")
     assert contents(empty_engine, mounted.name)["messages"] == {id: "in flight"}
-    assert button(app, question)().status_code == 303
+    assert button(app, question)().location.endswith("count=1")
     assert_refused(release(), "It has left the queue")
 
 
@@ -67,22 +70,15 @@ def test_only_one_of_several_clicks_at_once_counts(mounted, empty_engine, create
         assert sorted(pool.map(lambda _: release().status_code, range(4))) == [303, 409, 409, 409]
 
 
-def test_a_message_that_has_died_again_is_left_alone(mounted, empty_engine, create, monkeypatch):
+def test_a_message_that_has_died_again_is_left_alone(mounted, empty_engine, create):
     app, id, _ = create(empty_engine), add(mounted, dead="old"), add(mounted, dead="old")
     pages = (f"/message?id={id}", f"/confirm?action=delete-dead&id={id}", "/dead-letters?", "/confirm?action=redrive")
     *for_one, redrive_all = (button(app, f"{page}&queue={mounted.name}") for page in pages)
-    batches = DeadLetters.batches
-
-    def dying_again(*args, **kwargs):
-        for ids in batches(*args, **kwargs):
-            mounted.redrive([id])
-            mounted.dead_letter(take(mounted), "new")
-            yield ids
-
-    monkeypatch.setattr(DeadLetters, "batches", dying_again)
-    assert redrive_all().location.endswith("count=1")
+    mounted.redrive([id])
+    mounted.dead_letter(take(mounted), "new")
+    assert redrive_all().location.endswith("count=1&skipped=1")
     for click in for_one:
-        assert_refused(click(), "It was returned to the queue or deleted since")
+        assert click().location.endswith("count=0&skipped=1")
     assert contents(empty_engine, mounted.name)["dead"] == [id]
 
 

@@ -101,7 +101,8 @@ def test_the_pages_of_dead_calls_say_retry(engine):
         pages = [visit("./"), visit("dead-letters"), visit("dead-letters?queue=default"), visit("call?ref=default:1")]
         pages.append(visit(retry_form(pages[-1]), "POST"))
         assert "Retried 1 call." in pages[-1].text
-        pages.append(visit(retry_form(pages[-2]), "POST", 409))
+        pages.append(visit(retry_form(pages[2]), "POST"))
+        assert "Skipped 1 call" in pages[-1].text
         pages.append(visit(pages[1].link("Retry all")))
         assert "Retry 2 dead calls?" in pages[-1].text
         pages.append(visit(pages[-1].forms[0], "POST"))
@@ -120,4 +121,4 @@ def test_the_button_retry_also_ends_the_delay_of_a_call_with_dependencies(engine
         work(engine)
         assert tasks.status(engine, call).state == "succeeded"
         assert "Retried 1 call." in done.text
-        assert "Nothing was changed" in visit(button, "POST", 409).text
+        assert "Retried 1 call." in visit(button, "POST").text

@@ -48,13 +48,13 @@ def test_buttons_run_pause_resume_and_remove(app):
         assert [each.arguments for each in app.tasks.find(app.engine)] == [{"user": "<X-KEY>&\n"}]
         _, resume = visit(pause, "POST").forms
         assert [each.key for each in app.schedules() if each.is_paused] == ["<x-key>&\n"]
-        assert "Nothing was changed" in visit(pause, "POST").text
+        assert "Nothing was changed" in visit(pause.replace("token=", "token=other"), "POST").text
         assert "Resumed the schedule" in visit(resume, "POST").text
         assert not app.schedules()[0].is_paused
         assert "Removed the schedule" in visit(visit(page.link("Remove")).forms[0], "POST").text
-        assert len(app.keys()) == 8
+        assert len([key for key in app.keys() if not key.startswith("qstore:form:")]) == 8  # noqa: SIM118
         visit(page.link("Remove"), status=404)
-        visit(run, "POST", status=400)
+        visit(run.replace("token=", "token=other"), "POST", status=400)
 
 
 def test_a_schedule_in_code_can_be_removed(empty_engine):
@@ -62,7 +62,7 @@ def test_a_schedule_in_code_can_be_removed(empty_engine):
     with browsing(empty_engine) as visit:
         question = visit(visit("schedules").link("Remove"))
         assert "No schedule has been seen" in visit(question.forms[0], "POST").text
-    assert app.keys() == []
+    assert [key for key in app.keys() if not key.startswith("qstore:form:")] == []  # noqa: SIM118
 
 
 def test_a_schedule_in_code_can_be_paused_and_resumed(empty_engine):
@@ -71,7 +71,7 @@ def test_a_schedule_in_code_can_be_paused_and_resumed(empty_engine):
         _, pause = visit("schedules").forms
         page = visit(pause, "POST")
         assert "my backup paused" in page.text
-        assert "Nothing was changed" in visit(pause, "POST").text
+        assert "Nothing was changed" in visit(pause.replace("token=", "token=other"), "POST").text
         run, resume = page.forms
         assert "Sent the call" in visit(run, "POST").text
         assert "Resumed the schedule" in visit(resume, "POST").text

@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from qstore import InvalidType, LocalQueueRepository, migrate, mount
 from qstore.dashboard import checkup, pages
 from qstore.dashboard.request_context import RequestContext
-from tests.support.dashboard_calls import SAME_ORIGIN, add, call, call_asgi, contents, text_of
+from tests.support.dashboard_calls import SAME_ORIGIN, add, call, call_asgi, contents, counted, text_of
 from tests.support.databases import empty_database
 from tests.support.marks import on_postgresql
 
@@ -100,7 +100,7 @@ def test_an_async_engine_is_used_outside_of_the_applications_loop(
         await asyncio.to_thread(app.close)
         answers.append(await call_asgi(app, "/"))
         assert [each.status_code for each in answers] == [200] * 4
-        for form in ("action=redrive&up_to=9", "action=pause&note=incident"):
+        for form in (f"action=redrive&calls={counted('mail', dead=range(10))}", "action=pause&note=incident"):
             assert (await call_asgi(app, f"/act?queue=mail&{form}", SAME_ORIGIN, method="POST")).status_code == 303
         assert threads
         assert threading.current_thread() not in threads

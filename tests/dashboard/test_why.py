@@ -165,10 +165,14 @@ def test_the_form_sends_only_the_signal_that_its_page_showed(engine, caplog):
         [form] = [each for each in get(f"call?ref={call.ref}").forms if "action=signal" in each]
         assert "Send signal" not in read(f"call?ref={call.ref}").text
         read(form, "POST", 403)
-        assert "expected JSON" in get(f"{form}&value=yes", "POST", 400).text
+        assert "found an empty field" in get(f"{form}&value=+", "POST", 400).text
+        refused = get(f"{form}&value=yes", "POST", 400)
+        assert "expected JSON" in refused.text
+        assert 'name="value" required value="yes"' in refused.source
+        assert "refresh.js" not in refused.source
         assert "It has woken 1 call." in get(f"{form}&value=%22secret%22", "POST").text
         drain(engine)
-        assert "no longer waits" in get(form, "POST", 409).text
+        assert "no longer waits" in get(f"{form}&value=null", "POST", 409).text
     assert [step.result for step in tasks.steps(engine, call)] == ["secret", None]
     assert "secret" not in caplog.text
 

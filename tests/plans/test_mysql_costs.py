@@ -11,10 +11,12 @@ from qstore.calls.cancelling import cancel
 from qstore.calls.limits.admission import LimitQueue, admit_if_free
 from qstore.calls.limits.rules import Rule
 from qstore.calls.limits.shared import Starts
+from qstore.calls.operations import Calls
 from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.polling import Polls
+from qstore.calls.selection import Action
 from qstore.calls.stored import CallId
-from qstore.explore.effects import Selection, effects_of
+from qstore.explore.effects import effects_of
 from tests.support import mysql
 from tests.support.situations import disposed
 
@@ -172,8 +174,8 @@ def test_the_effects_for_one_call_do_not_read_the_calls_that_wait_for_signals(ac
         steps = "SELECT queue, message_id, 'start', 'waiting', NULL, 0, 0 FROM qstore_activity_parked"
         mysql.rows(url, f"INSERT INTO qstore_activity_steps {steps}")
         with qstore.open_view(engine) as view:
-            selection = Selection.of_refs(view.places, [dead.ref])
-            reads = reads_of(view.engine, lambda _: effects_of(action, selection))
+            selection = Calls(view.places).named(Action(action), [dead.ref])
+            reads = reads_of(view.engine, lambda _: effects_of(view.places, Action(action), selection))
 
     assert 0 < reads < MANY / 3  # to inspect the tables takes about 500
 

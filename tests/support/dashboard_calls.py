@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Iterable, Mapping
 from html import unescape
 from inspect import iscoroutinefunction
 from typing import Any
@@ -14,6 +15,9 @@ from werkzeug import Response
 from werkzeug.test import Client
 
 from qstore import Event, LocalQueueRepository, open_view
+from qstore.calls.selection import Seen, Selection
+from qstore.dashboard.selections import encode
+from tests.support.dashboard_pages import Html
 
 SAME_ORIGIN = {"Sec-Fetch-Site": "same-origin"}
 
@@ -77,6 +81,20 @@ async def call_asgi(
 def act(app: Any, action: str, queue: str, headers: Mapping[str, str] = SAME_ORIGIN, **fields: object) -> Response:
     """Send a form as the pages do, with its fields in the URL."""
     return call(app, f"/act?{urlencode({'action': action, 'queue': queue, **fields})}", headers, method="POST")
+
+
+def counted(queue: str, *, dead: Iterable[int] = (), running: Iterable[int] = ()) -> str:
+    """Return the field `calls` of a form that has just counted dead letters, or messages in their first attempt."""
+    selection = Selection(counted_at=time.time())
+    selection.dead[queue].update(dead)
+    selection.messages[queue].update(dict.fromkeys(running, Seen(is_running=True, attempts=1)))
+    return encode(selection)
+
+
+def confirm(app: Any, action: str, **fields: object) -> Callable[[], Response]:
+    """Load a confirmation, and return a function that presses its button."""
+    [form] = Html(call(app, f"/confirm?{urlencode({'action': action, **fields})}").get_data(as_text=True)).forms
+    return lambda: call(app, f"/{form}", SAME_ORIGIN, method="POST")
 
 
 def text_of(response: Response) -> str:

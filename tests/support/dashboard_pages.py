@@ -35,8 +35,9 @@ class Html(HTMLParser):
             self.links.append([dict(attributes)["href"], ""])
         if tag == "form" and dict(attributes).get("method") == "post":
             self.forms.append(dict(attributes)["action"])
-        if tag == "input" and dict(attributes).get("name") == "back":
-            self.forms[-1] += f"&back={quote(dict(attributes)['value'])}"
+        name = dict(attributes).get("name")
+        if tag == "input" and name in ("back", "token", "calls"):
+            self.forms[-1] += f"&{name}={quote(dict(attributes)['value'])}"
 
     def handle_endtag(self, tag):
         self._tag = None

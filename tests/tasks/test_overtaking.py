@@ -3,7 +3,6 @@
 import pytest
 from sqlalchemy.orm import Session
 
-from qstore.queues.internals import internals
 from tests.support.application import message
 from tests.support.workflows import failing, state_of, workflow
 
@@ -34,7 +33,6 @@ async def ship_when_paid(flow):
 WAYS = {
     "retry_all": lambda app, call: app.tasks.retry_all(app.engine, state="dead"),
     "redrive": lambda app, call: orders(app).redrive(),
-    "dashboard": lambda app, call: internals(orders(app)).change_dead("redrive", [call.id], app.clock() + 1),
 }
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from qstore.dashboard.actions.form import Action
+from qstore.dashboard.actions.form import Form
+from qstore.dashboard.actions.results import Changed
 from qstore.dashboard.pages.schedules import require_keys
 from qstore.dashboard.source import Reachable, writing_to
 from qstore.explore import View
@@ -10,15 +11,14 @@ from qstore.explore.rows.task_queues import call_stores
 from qstore.explore.schedules import Operator
 
 
-def change_schedule(action: Action, view: View, target: Reachable) -> int:
+def change_schedule(form: Form, view: View, target: Reachable) -> Changed:
     """Run, pause, resume or remove a schedule."""
-    task = action.fields.get("task")
-    key = action.fields.get("schedule", "")
+    task = form.fields.get("task")
+    key = form.fields.get("schedule", "")
     if task is not None:
-        require_keys(show_payloads=action.show_payloads)
+        require_keys(show_payloads=form.show_payloads)
     with writing_to(call_stores(view.places), target) as places:
-        operator = Operator(view, places, action.fields.get("store"))
-        if action.name != "run":
-            return int(operator.change(action.name.removesuffix("-schedule"), task, key))
-        operator.run(task, key)
-    return 1
+        operator = Operator(view, places, form.fields.get("store"))
+        if form.name == "run":
+            return Changed(1, sent=operator.run(task, key))
+        return Changed(int(operator.change(form.name.removesuffix("-schedule"), task, key)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from qstore.dashboard.actions.form import Action
+from qstore.dashboard.actions.form import Form
 from qstore.dashboard.source import Reachable, writing_to
 from qstore.errors import InvalidInput, short_repr
 from qstore.explore import View
@@ -11,17 +11,17 @@ from qstore.explore.rows.task_queues import task_queues
 from qstore.explore.task_pauses import has_task, pause_task, resume_task
 
 
-def change_task(action: Action, view: View, target: Reachable) -> int:
+def change_task(form: Form, view: View, target: Reachable) -> int:
     """Pause or resume a task in each mount that has it. Returns the number of these mounts."""
-    task = action.fields.get("task", "")
+    task = form.fields.get("task", "")
     with writing_to(task_queues(view.places), target) as places:
         mounts = by_mount(places)
-        if action.name == "resume-task":
+        if form.name == "resume-task":
             were_paused = [resume_task(queues, task) for queues in mounts]
             return sum(were_paused)
         with_task = [queues for queues in mounts if has_task(queues, task)]
         if not with_task:
             raise InvalidInput("task", f"expected the task of a worker or of a call, found {short_repr(task)}")
         for queues in with_task:
-            pause_task(queues, task, action.fields.get("note", ""))
+            pause_task(queues, task, form.fields.get("note", ""))
     return len(with_task)

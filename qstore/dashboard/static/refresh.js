@@ -10,11 +10,15 @@ const main = document.querySelector("main");
 const offline = document.getElementById("offline");
 const toggle = document.querySelector("#refresh input");
 
-// The result of an action is shown once, and not again after a reload.
-const query = new URLSearchParams(location.search);
-if (query.has("done")) {
-  for (const name of ["done", "count", "waiting", "skipped"]) query.delete(name);
+function replaceQuery(query) {
   history.replaceState(null, "", `${location.origin}${location.pathname}?${query}`.replace(/\?$/, ""));
+}
+
+// The result of an action and the ticked boxes are shown once, and not again after a reload.
+const query = new URLSearchParams(location.search);
+if (query.has("done") || query.has("ticked")) {
+  for (const name of ["done", "count", "skipped", "sent", "ticked"]) query.delete(name);
+  replaceQuery(query);
 }
 
 let shownAt = new Date();
@@ -31,7 +35,7 @@ function isInUse() {
 
 // Identifies a link, button or summary by its target, because its position and its text can change with each refresh.
 function purpose(element) {
-  return element.getAttribute("href") ?? element.form?.getAttribute("action") ?? element.closest("[id]").id;
+  return element.getAttribute("href") ?? element.form?.dataset.for ?? element.form?.getAttribute("action") ?? element.closest("[id]").id;
 }
 
 function withPurpose(wanted) {
@@ -52,6 +56,8 @@ function show(page) {
   main.replaceChildren(...page.querySelector("main").childNodes);
   document.getElementById("content")?.scrollTo(0, scrolled);
   document.title = page.title;
+  // The banner can be outdated now. It stays if it has what the page does not show: a link, or skipped calls.
+  document.querySelector("#result:not(.lasting)")?.remove();
   if (wanted !== null) (withPurpose(wanted)[position] ?? main).focus({ preventScroll: true });
   scrollTo(scrollX, scrollY);
   shownAt = new Date();
@@ -92,6 +98,17 @@ toggle.addEventListener("change", () => {
   localStorage.setItem(SETTING, toggle.checked ? "on" : "off");
   toggle.parentElement.classList.remove("held");
   refresh();
+});
+
+// With the ticked boxes in the address, the browser's Back button returns to them.
+addEventListener("submit", ({ target }) => {
+  if (target.id !== "ticked") return;
+  replaceQuery(new URLSearchParams([...query, ["ticked", new FormData(target).getAll("ticked").join(",")]]));
+});
+
+// After a quick answer, the second click of a double click would press a button of the new page.
+addEventListener("click", (event) => {
+  if (event.detail > 1 && event.target.closest("form[method=post] button")) event.preventDefault();
 });
 
 // A click is lost if its element is replaced between the press and the release.

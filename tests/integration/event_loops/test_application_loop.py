@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import dashboard, mount
 from qstore.backends.postgresql.notifier import QUEUES
-from tests.support.dashboard_calls import SAME_ORIGIN, add, call_asgi, contents
+from tests.support.dashboard_calls import SAME_ORIGIN, add, call_asgi, contents, counted
 from tests.support.databases import empty_database
 from tests.support.marks import on_postgresql
 
@@ -73,6 +73,7 @@ async def until(condition):
 def test_the_dashboard_reads_and_writes_in_its_own_threads(application):
     dead = add(stores.localqueue(application.sync, name="mail"), dead="timeout")
     app, threads = dashboard.asgi(application.engine, authorize=lambda _: "write"), set()
+    checkups = []
     event.listen(application.engine.sync_engine, "before_execute", lambda *_: threads.add(threading.current_thread()))
 
     async def browse():
@@ -80,12 +81,14 @@ def test_the_dashboard_reads_and_writes_in_its_own_threads(application):
             assert (await call_asgi(app, address)).status_code == 200
             app.close()  # must not wait for `doctor` in the loop that `doctor` needs
         await asyncio.to_thread(app.close)
-        answer = await call_asgi(app, "/act?queue=mail&action=redrive&up_to=9", SAME_ORIGIN, method="POST")
+        checkups.append(app._site.checkups.latest())  # an action drops the findings
+        form = f"/act?action=redrive&calls={counted('mail', dead=range(10))}"
+        answer = await call_asgi(app, form, SAME_ORIGIN, method="POST")
         assert answer.status_code == 303
 
     application.run(browse)
     assert contents(application.sync, "mail")["messages"] == {dead: "ready"}
-    checkup = app._site.checkups.latest()
+    [checkup] = checkups
     assert checkup is not None
     kinds = {each.kind for each in checkup.findings}
     assert "dead letters" in kinds
