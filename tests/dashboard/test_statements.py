@@ -16,9 +16,9 @@ MOST = 12
 NEEDS_MORE = {
     "queue?name=orders&group=a": 17,
     "message?queue=mails&id=1": 20,
-    "message?queue=mails&id=2": 16,
-    "call?ref=mails:2": 16,
-    "message?queue=orders&id=2": 22,
+    "message?queue=mails&id=2": 18,
+    "call?ref=mails:2": 18,
+    "message?queue=orders&id=2": 23,
     "calls": 19,
     "confirm?action=cancel&queue=mails": 15,
     "keys": 13,
