@@ -107,7 +107,6 @@ nav:
           - database-details.md
           - task-details.md
           - workflow-details.md
-          - schedule-details.md
           - worker-details.md
           - dashboard-details.md
   - Development:

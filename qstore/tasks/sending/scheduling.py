@@ -165,6 +165,8 @@ class Scheduler(DefaultSender[P]):
     def unschedule(self, bind: Any, key: str) -> Any:
         """Remove a schedule. After the commit, no tick is sent. The calls that it has sent stay.
 
+        This also works from within the schedule's own task.
+
         Args:
             bind: With a session or a connection, this is part of your transaction. With an engine or a `sessionmaker`,
                 it is committed now. With an async one, await the result.
