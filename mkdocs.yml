@@ -106,7 +106,6 @@ nav:
           - migration-details.md
           - database-details.md
           - task-details.md
-          - workflow-details.md
           - worker-details.md
           - dashboard-details.md
   - Development:
