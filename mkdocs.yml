@@ -103,7 +103,6 @@ nav:
       - stored-calls.md
       - Rare cases:
           - store-details.md
-          - database-details.md
           - task-details.md
           - worker-details.md
           - dashboard-details.md
