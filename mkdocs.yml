@@ -102,7 +102,6 @@ nav:
       - file-formats.md
       - stored-calls.md
       - Rare cases:
-          - store-details.md
           - task-details.md
           - worker-details.md
           - dashboard-details.md

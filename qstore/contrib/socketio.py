@@ -117,6 +117,13 @@ class _Cursor:
 class QstoreManager(PubSubManager):  # type: ignore[misc]  # python-socketio has no types
     """The `client_manager` of a `socketio.Server` or of Flask-SocketIO. It connects at its first use.
 
+    A manager with a `url` stores simultaneous emits in batches of up to 500 events and 256 KiB. With `localkv`, it
+    stores one event at a time, because your engine can choose another tenant for each emit.
+
+    A manager publishes events in the order of your calls of `emit`, unless an emit or the database hangs for several
+    seconds. If a batch fails, all of its emits raise the error. An event can still arrive after its emit was cancelled,
+    or has raised `QstoreError` because the database did not answer for 30 seconds.
+
     Args:
         url: A SQLite file of the managers' own, or the URL of a database on a server that has the localkv.
         localkv: A repository on an engine, in place of `url`.
