@@ -103,7 +103,6 @@ nav:
       - stored-calls.md
       - Rare cases:
           - task-details.md
-          - worker-details.md
           - dashboard-details.md
   - Development:
       - architecture.md

@@ -28,6 +28,13 @@ class TaskPauses(Catalog):
         Running calls finish, and senders go on. A paused call uses no attempt, and counts for no limit. It keeps its
         `unique` key and its deadline. In an ordered queue, the later calls of its group wait behind it.
 
+        Delays, sleeps and the timeouts of waits keep their times. You can cancel a paused call, but its undos wait for
+        the end of the pause. A schedule goes on sending calls, but skips its ticks while its last call has not ended. A
+        worker moves the paused calls aside in batches, so that they do not slow down other tasks.
+
+        The pause survives restarts, `export` and `copy`. Only a data directory cannot store it. `qstore resume` needs
+        the name that was paused. On MySQL, that name can have 195 characters.
+
         Args:
             bind: With a session or a connection, this is part of your transaction. With an engine or a `sessionmaker`,
                 it is committed now. With an async one, await the result.
