@@ -102,7 +102,6 @@ nav:
       - file-formats.md
       - stored-calls.md
       - Rare cases:
-          - task-details.md
           - dashboard-details.md
   - Development:
       - architecture.md

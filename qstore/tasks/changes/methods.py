@@ -41,6 +41,18 @@ class ModelChanges(Catalog):
         `update()`, `delete()` or `bulk_` method that would miss a call raises `InvalidInput`, except inside `muted`.
         Text SQL, ON DELETE and statements outside a session send nothing, and are not refused.
 
+        At the commit, qstore reads the arguments from the row, or just before its deletion. A task gets neither old
+        values nor objects. If a value does not fit its annotation, the commit raises `InvalidInput`, so prefer keys as
+        parameters. Middleware runs at the commit too, so commit before you switch to another tenant.
+
+        An ordered queue gets the calls in the order of their commits. Within a commit, the calls for deleted rows come
+        first, and the others follow in the order of their flushes. An atomic task counts as one commit.
+
+        A bulk statement is refused whatever `where` says, and even if it matches no row. An upsert counts as an insert,
+        and as an update of the columns that it sets. A statement on another `Table` object with the same name, such as
+        a reflected table, is not seen. A relationship with `post_update` sends a call only if it has a many-to-one
+        side. To watch many-to-many links, give the link table its own model.
+
         Args:
             model: A mapped class. Its subclasses count too.
             created: Send a call for each new row.
