@@ -457,16 +457,25 @@ def test_a_relationship_is_not_stored(session, pear):
     assert arrived.shelf is None
 
 
-def test_a_partly_loaded_row_is_stored_with_one_warning_for_its_class(session, caplog):
+def test_a_partly_loaded_row_is_refused_if_it_would_arrive_as_a_row(session):
     article = Article(id=1, title="Draft")
     articles = stores.localkv(session).typed(Article)
     session.add(article)
     session.flush()
     articles.put("1", article)
-    assert not caplog.messages
     article.title = "Final"
     session.flush()
-    articles.put("1", article)
+    with pytest.raises(qstore.InvalidInput, match=r"Article.*session\.refresh\(row, \['updated_at'\]\)"):
+        articles.put("1", article)
+
+
+def test_a_partly_loaded_row_arrives_as_a_dict_with_one_warning_for_its_class(session, caplog):
+    article = Article(id=1, title="Draft")
+    session.add(article)
+    session.flush()
+    article.title = "Final"
+    session.flush()
+    stores.localqueue(session).send(article)
     assert as_received(session, article) == {"id": 1, "title": "Final"}
     [warning] = caplog.messages
     assert "Article" in warning
