@@ -101,8 +101,6 @@ nav:
       - upgrading.md
       - file-formats.md
       - stored-calls.md
-      - Rare cases:
-          - dashboard-details.md
   - Development:
       - architecture.md
       - contributing.md
