@@ -82,6 +82,8 @@ def counted_by(kind: str) -> set[int]:
 @contextmanager
 def happening(engine: Engine, queue: str = "default") -> Iterator[Incident]:
     incident = Incident(engine, queue)
+    if engine.dialect.name == "mysql":  # only for the worker
+        engine = engine.execution_options(isolation_level="READ COMMITTED")
     worker = incident.tasks.worker(sessionmaker(engine))
     thread = Thread(target=worker.run)
     thread.start()
