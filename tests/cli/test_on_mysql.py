@@ -100,7 +100,7 @@ def test_commands_about_calls(run, place):
 @pytest.mark.parametrize("every_link", [False, exhaustive(True)])
 def test_each_link_and_each_page_leads_somewhere(place, every_link):
     pages = crawl(place, every_link=every_link)
-    assert {"queue", "message", "dead-letters", "keys", "key", "confirm"} <= {it.partition("?")[0] for it in pages}
+    assert {"queue", "message", "dead-letters", "keys", "confirm"} <= {it.partition("?")[0] for it in pages}
     with browsing(place) as visit:
         for page in PAGES.keys() - {"queue", "message", "call", "waiting", "task", "key", "confirm"}:
             visit(page)

@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import make_dataclass
 from decimal import Decimal
@@ -135,7 +136,7 @@ def test_an_error_names_only_the_first_problems_and_escapes_them(backend):
             refused()
         assert str(raised.value).isprintable()
         assert len(str(raised.value)) < 1000
-        assert str(raised.value.__cause__).startswith("1000 validation errors")
+        assert "input_value" not in "".join(traceback.format_exception(raised.value))
 
 
 def test_a_refused_value_is_checked_only_once(checking_backend):

@@ -59,7 +59,9 @@ def shop(empty_engine, caplog):
     metadata = MetaData()
     tasks = qstore.Tasks(metadata, queues=["default"], ordered_queues=["orders"])
     stores = qstore.mount(metadata, stores=["activity"], queues=["hooks"], ordered_queues=["events"], prefix="other_")
-    grants = Table("grants", metadata, Column("id", Integer, nullable=False), Column("token", String(50)))
+    grants = Table(
+        "grants", metadata, Column("token", String(50), primary_key=True), Column("id", Integer, nullable=False)
+    )
 
     @tasks.task(keep_result=WEEK)
     def mail_link(user_id: int, reset_token: str, logins: list[Login], max_tokens: int = 1) -> dict:

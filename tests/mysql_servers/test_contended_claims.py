@@ -134,7 +134,12 @@ def test_an_open_receive_beside_a_lapsed_message_leaves_the_other_messages_free(
 
     with disposed(create_engine(engine.url)) as second:
         other = qstore.LocalQueueRepository(second)
-        event.listen(engine, "commit", lambda _: received_meanwhile.extend(other.receive(4)), once=True)
+
+        @event.listens_for(engine, "before_cursor_execute")
+        def receive_before_commit(_connection, _cursor, statement, *_):
+            if statement == "COMMIT" and not received_meanwhile:
+                received_meanwhile.extend(other.receive(4))
+
         assert ids_of(queue.receive(2)) == ids[:2]
 
     assert ids_of(received_meanwhile) == ids[2:]

@@ -215,7 +215,7 @@ def test_the_error_of_an_argument_names_only_the_first_problems(app: Application
     task = task_of(app, list[int])
     with pytest.raises(InvalidInput, match="and 995 more") as raised:
         task.send(app.engine, ["wrong"] * 1000)
-    assert str(raised.value.__cause__).startswith("1000 validation errors")
+    assert raised.value.__cause__ is None
 
 
 @only_sqlite
