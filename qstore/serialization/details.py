@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from zoneinfo import ZoneInfo
 
 from pydantic import TypeAdapter
-from pydantic_core import from_json, to_json
+from pydantic_core import TzInfo, from_json, to_json
 
 from qstore.errors import PayloadTooLarge
 from qstore.serialization.decoding import read
@@ -184,8 +184,13 @@ def _restore_each(parts: list[Any], details: Details) -> list[Any]:
         return parts
     if isinstance(details, str):
         zone = ZoneInfo(details)
-        return [in_zone(part, zone) if isinstance(part, datetime) and part.tzinfo else part for part in parts]
+        return [in_zone(part, zone) if _has_parsed_offset(part) else part for part in parts]
     return [_restore_items(part, details) if isinstance(part, _COLLECTIONS) else part for part in parts]
+
+
+def _has_parsed_offset(part: object) -> bool:
+    """Whether a part is a datetime with the offset that pydantic has read. Any other zone is a validator's choice."""
+    return isinstance(part, datetime) and isinstance(part.tzinfo, TzInfo)
 
 
 def _restore_records(records: list[Any], kind: RecordType, details: dict[str, Any]) -> None:

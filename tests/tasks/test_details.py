@@ -4,11 +4,11 @@ from collections import deque
 from dataclasses import dataclass, fields, is_dataclass
 from datetime import UTC, date, datetime, timedelta
 from random import Random
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import AliasChoices, BaseModel, Field, RootModel, TypeAdapter
+from pydantic import AfterValidator, AliasChoices, BaseModel, Field, RootModel, TypeAdapter
 from typing_extensions import TypedDict
 
 from qstore import steps
@@ -217,6 +217,19 @@ def test_an_unset_field_stays_unset_under_its_new_name(app):
     new.drain()
 
     assert new.calls[0].model_fields_set == {"id"}
+
+
+@only_sqlite
+@pytest.mark.parametrize("zone", [UTC, ZoneInfo("America/New_York")], ids=str)
+def test_a_datetime_keeps_the_zone_that_its_validator_gives_it(app, zone):
+    converted = Annotated[datetime, AfterValidator(lambda moment: moment.astimezone(zone))]
+    sent = datetime(2027, 3, 1, 0, 30, tzinfo=BERLIN)
+    task_of(app, converted).send(app.engine, sent)
+    app.drain()
+    cache = app.tasks.stores.localkv(app.engine).cache("times", converted, ttl=60)
+
+    assert app.calls[0].tzinfo == zone
+    assert cache.get_or_compute("start", lambda: sent).tzinfo == zone
 
 
 @only_sqlite
