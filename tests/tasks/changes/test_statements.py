@@ -17,7 +17,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.exc import IntegrityError
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_column, relationship
 
 import qstore
 from tests.support.application import Note
@@ -234,6 +234,60 @@ def test_a_subclass_that_is_defined_after_the_watch_is_watched_too(empty_engine)
         assert is_refused(session, lambda _: session.execute(update(Letter).values(pages=2)))
         letter.pages = Letter.pages + 1
         assert [call.arguments for call in tasks.sent(session)] == [{"id": 1}]
+
+
+def test_a_flush_of_another_model_with_the_same_table_passes(empty_engine):
+    class Base(DeclarativeBase):
+        pass
+
+    class Account(Base):
+        __tablename__ = "accounts"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        credit: Mapped[int] = mapped_column(default=0)
+
+    class Login(Base):
+        __table__ = Account.__table__
+
+    tasks = qstore.Tasks(Base)
+    tasks.on(Login, created=True, changed=True, deleted=True)(tasks.task(by_id))
+    Base.metadata.create_all(empty_engine)
+    with Session(empty_engine) as session:
+        session.add_all([account := Account(id=1), Login(id=2)])
+        session.commit()
+        account.credit = 5
+        session.commit()
+        session.delete(account)
+        session.commit()
+        assert [call.arguments for call in tasks.sent(session)] == [{"id": 2}]
+        assert is_refused(session, lambda _: session.execute(insert(Account), [{"id": 3}]))
+
+
+def test_the_refusal_of_a_many_to_many_relationship_names_it(empty_engine):
+    class Base(DeclarativeBase):
+        pass
+
+    class Team(Base):
+        __tablename__ = "teams"
+        id: Mapped[int] = mapped_column(primary_key=True)
+
+    class Player(Base):
+        __tablename__ = "players"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        teams: Mapped[list[Team]] = relationship(secondary="memberships")
+
+    class Membership(Base):
+        __tablename__ = "memberships"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        team_id: Mapped[int] = mapped_column(ForeignKey(Team.id))
+        player_id: Mapped[int] = mapped_column(ForeignKey(Player.id))
+
+    tasks = qstore.Tasks(Base)
+    tasks.on(Membership, created=True)(tasks.task(by_id))
+    Base.metadata.create_all(empty_engine)
+    with Session(empty_engine) as session:
+        session.add(Player(id=1, teams=[Team(id=1)]))
+        with pytest.raises(qstore.InvalidInput, match=r"Give Player\.teams viewonly=True, and .* of Membership"):
+            session.commit()
 
 
 @pytest.mark.parametrize("each_app", ["sqlite"], indirect=True)
