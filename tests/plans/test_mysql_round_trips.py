@@ -19,11 +19,13 @@ stores = qstore.mount(MetaData())
 EVENT = qstore.Event(kind="placed")
 QUESTIONS = "SHOW SESSION STATUS LIKE 'Questions'"
 
-ROUND_TRIPS = {"put": 1, "get": 1, "increment": 1, "send, receive, ack": 6, "publish, claim, ack": 16}
+ROUND_TRIPS = {"put": 1, "get": 1, "increment": 1, "swap": 1, "send, receive, ack": 6, "publish, claim, ack": 16}
 
 
 def counted(questions, kv, queue, transport):
     """Return the lowest of several counts. A clean-up follows some operations, and a pause costs a transaction."""
+    values = [b"one", b"two"]
+    kv.put("swapped", b"two")
 
     def use_localqueue():
         queue.send("text")
@@ -32,6 +34,10 @@ def counted(questions, kv, queue, transport):
     def use_transport():
         transport.publish("group", EVENT)
         transport.ack(transport.claim("worker"))
+
+    def swap():
+        values.reverse()
+        assert kv.compare_and_set("swapped", *values)
 
     def count(call):
         before = questions()
@@ -42,6 +48,7 @@ def counted(questions, kv, queue, transport):
         "put": lambda: kv.put("key", b"value"),
         "get": lambda: kv.get("key"),
         "increment": lambda: kv.increment("count"),
+        "swap": swap,
         "send, receive, ack": use_localqueue,
         "publish, claim, ack": use_transport,
     }

@@ -162,11 +162,19 @@ def put_if_absent(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int
 
 def put_if_value(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None, expected: bytes) -> bool:
     """Overwrite a key if it is live and has this value. Returns whether it was overwritten."""
-    stored = _lock_existing(tx, is_v2, key)
-    if not stored.has_value(expected):
-        return False
-    _overwrite(tx, is_v2, key, value, _expiry(stored.now, ttl))
-    return True
+    # A driver without the flag FOUND_ROWS would not count a row that stays the same.
+    if on_mysql(tx).commits_each and value != expected and len(expected) <= statements.LARGEST_COMPARED:
+        version = uuid4().hex if is_v2 else None
+        changed = tx.change(statements.SWAP[is_v2], key=key, value=value, ttl=ttl, expected=expected, version=version)
+        if changed:
+            _sweep_if_due(tx, len(value))
+        return changed > 0
+    with tx.atomic():
+        stored = _lock_existing(tx, is_v2, key)
+        if not stored.has_value(expected):
+            return False
+        _overwrite(tx, is_v2, key, value, _expiry(stored.now, ttl))
+        return True
 
 
 def renew(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int) -> bool:

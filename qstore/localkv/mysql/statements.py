@@ -17,6 +17,7 @@ from qstore.localkv.interface import ByFormat
 PLACEHOLDER_EXPIRY = -1
 
 _IS_LIVE = f"(expires_at IS NULL OR expires_at > {NOW})"
+_EXPIRY = f"CASE WHEN :ttl IS NOT NULL THEN least({NOW} + CAST(:ttl AS DECIMAL(20)), {HIGHEST_INTEGER}) END"
 _LISTED = by_text("kv", "e", "key")
 
 # With `ON false`, MariaDB would read the whole table.
@@ -35,8 +36,9 @@ EXISTS = Statement(f"SELECT {_IS_LIVE} FROM {{kv}} AS e WHERE e.key = :key")
 
 GET_MANY = Statement(f"SELECT e.key, value FROM {_LISTED} WHERE {_IS_LIVE}")
 
-# A conditional put is three statements. ADD_PLACEHOLDER makes sure that the key has a row, and GET_LOCKED locks it. If
-# the condition holds, which `operations.py` decides, OVERWRITE follows. The upsert is `put_sql`, below.
+# In a transaction, a conditional put is three statements. ADD_PLACEHOLDER makes sure that the key has a row, and
+# GET_LOCKED locks it. If the condition holds, which `operations.py` decides, OVERWRITE follows. The upsert is
+# `put_sql`, below.
 #
 # An INSERT without a list of columns fails if the table has the other format.
 ADD_PLACEHOLDER = ByFormat(
@@ -68,6 +70,19 @@ ADD_TO_COUNTER = ByFormat(
 
 LARGEST_STEP = 10**18
 """With a step up to this, the sum of `ADD_TO_COUNTER` fits into 64 bits."""
+
+SWAP = ByFormat(
+    v1=Statement(f"""
+        UPDATE {{kv}} AS e, (SELECT 1 AS version) AS v1 SET value = :value, expires_at = {_EXPIRY}
+         WHERE e.key = :key AND {_IS_LIVE} AND value = :expected AND version = 1"""),
+    v2=Statement(f"""
+        UPDATE {{kv}} AS e SET value = :value, expires_at = {_EXPIRY}, version = :version
+         WHERE e.key = :key AND {_IS_LIVE} AND value = :expected"""),
+)
+"""A put on the condition of a value, as one statement that commits by itself. It fails in the other format."""
+
+LARGEST_COMPARED = 4096
+"""The most bytes of the expected value in `SWAP`. The statement must fit into a packet, beside the new value."""
 
 DELETE = Statement("DELETE FROM {kv} WHERE `key` = :key")
 
@@ -120,11 +135,10 @@ def _overwrite_existing(*, is_v2: bool, has_row_alias: bool) -> str:
 @cache
 def put_sql(*, is_v2: bool, has_row_alias: bool) -> Statement:
     """Return the upsert of one key."""
-    expires_at = f"CASE WHEN :ttl IS NOT NULL THEN least({NOW} + CAST(:ttl AS DECIMAL(20)), {HIGHEST_INTEGER}) END"
     upsert = _overwrite_existing(is_v2=is_v2, has_row_alias=has_row_alias)
     if is_v2:
-        return Statement(f"INSERT INTO {{kv}} VALUES (:key, :value, {expires_at}, :version) {upsert}")
-    return Statement(f"INSERT INTO {{kv}} VALUES (:key, :value, {expires_at}) {upsert}")
+        return Statement(f"INSERT INTO {{kv}} VALUES (:key, :value, {_EXPIRY}, :version) {upsert}")
+    return Statement(f"INSERT INTO {{kv}} VALUES (:key, :value, {_EXPIRY}) {upsert}")
 
 
 @cache
