@@ -81,6 +81,7 @@ def warnings_of(frame, **filters):
 
 
 def test_a_frame_warns_if_the_cap_cuts_its_period(each_database, monkeypatch):
+    pytest.importorskip("pandas", reason="the extra test-all contains it")
     monkeypatch.setattr(pruning, "MOST_ATTEMPTS", 3)
     app, record = each_database, each_database.recorder()
     for _ in range(5):

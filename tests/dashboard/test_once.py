@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
-from flask import Flask
 from sqlalchemy import create_engine
+from werkzeug.exceptions import NotFound
 from werkzeug.middleware.dispatcher import DispatcherMiddleware
 from werkzeug.test import Client
 
@@ -59,7 +59,7 @@ def visit(incident):
         return Html(response.text)
 
     with closing(dashboard.wsgi(incident.engine, authorize=authorize)) as mounted:
-        app = DispatcherMiddleware(Flask(__name__), {"/admin": mounted})
+        app = DispatcherMiddleware(NotFound(), {"/admin": mounted})
         yield visit
 
 
