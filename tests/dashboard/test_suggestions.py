@@ -60,13 +60,18 @@ def test_a_link_corrects_the_task_and_keeps_the_other_conditions(engine, query, 
         assert refs_on(visit(page.link(task))) == {ref}
 
 
-@pytest.mark.parametrize("word", ["karen", "Karen", "x" * 5000], ids=["lower", "capital", "long"])
+@pytest.mark.parametrize("word", ["karen", "Karen", "x" * 2000], ids=["lower", "capital", "long"])
 def test_another_word_gets_the_form_of_an_argument(engine, word):
     with browsing(engine) as visit:
         text = visit(f"calls?search={word}").text
     assert "write name=value" in text
     assert "Similar tasks" not in text
     assert "in Failures" not in text
+
+
+def test_a_search_beyond_the_limit_is_refused(engine):
+    with browsing(engine) as visit:
+        assert "at most 2,000 characters, found 2,001" in visit(f"calls?search={'x' * 2001}", status=400).text
 
 
 def test_a_dashboard_that_hides_arguments_does_not_suggest_to_search_them(engine):
