@@ -88,6 +88,9 @@ def resume(
                 print_json({"store": each.store, "queue": each.name, "paused": False, "resumed": was_paused})
             else:
                 echo(f"{each.name}: {'resumed' if was_paused else 'was not paused'}")
+        if not json:
+            for found in view.activity.paused_tasks():
+                echo_pause(found, place, prefix, schema)
 
 
 def describe_pause(found: dict[str, Any]) -> str:

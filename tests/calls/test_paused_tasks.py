@@ -42,7 +42,7 @@ def test_the_commands_pause_show_and_resume_a_task(app, url, record):
     assert stats["default"]["pause"] is None
     assert [pause["task"] for pause in stats["default"]["paused_tasks"]] == ["send mail"]
 
-    run("resume", url, "--all")
+    assert "--task 'send mail'" in run("resume", url, "--all")
     assert "--task 'send mail'" in run("resume", url, "--task", "mail")
     assert json.loads(run("resume", url, "--task", "send mail", "--json"))["resumed"] is True
     app.drain()
