@@ -162,7 +162,8 @@ def _is_written(text: str, path: Path, adapter: TypeAdapter[Any]) -> bool:
 
 def is_read(text: str | bytes, paths: list[Path], adapter: TypeAdapter[Any]) -> bool:
     """Whether the decoded value depends on keys: it changes if they are missing, or if they have another value."""
-    without, with_other = json.loads(text), json.loads(text)
+    without = json.loads(text)
+    with_other = json.loads(text)
     for path in paths:
         del part_at(without, path[:-1])[path[-1]]
         part_at(with_other, path[:-1])[path[-1]] = _OTHER_VALUE
@@ -190,7 +191,9 @@ def _agrees(other: Any, first: Any, second: Any) -> bool:
     """Whether `other` is equal to `first` in all parts in which `second` is."""
     if type(other) is not type(first):
         return False
-    of_other, of_first, of_second = _parts(other), _parts(first), _parts(second)
+    of_other = _parts(other)
+    of_first = _parts(first)
+    of_second = _parts(second)
     if of_other is None or of_first is None or of_second is None:
         return equal(other, first) or not equal(first, second)
     if of_other.keys() != of_first.keys():
