@@ -18,6 +18,8 @@ from sqlalchemy.util import greenlet_spawn
 
 from qstore import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.backends.database.fork import socket_fd
+from qstore.backends.database.mounted_pools import on_mounted_pool
+from qstore.backends.database.side_pools import TwinPool
 from qstore.backends.postgresql.listener import Listener
 from qstore.repository.connections import end_silent_calls, engine_behind, with_dedicated_pool
 from tests.support import postgres
@@ -96,7 +98,8 @@ def test_closing_the_copy_of_an_opened_file_does_nothing(tmp_path: Path, backend
 
 
 def fill_pool(engine: Engine) -> None:
-    with engine.connect(), engine.connect():
+    mounted = on_mounted_pool(engine, TwinPool)
+    with mounted.connect(), mounted.connect():
         pass
 
 

@@ -8,6 +8,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import greenlet_spawn
 
 from qstore import AsyncLocalQueueRepository, mount
+from qstore.backends.database.mounted_pools import opened_by_qstore
 from tests.support.databases import empty_database
 from tests.support.marks import on_postgresql
 
@@ -32,6 +33,7 @@ def test_the_last_waiting_operation_closes_the_connection(tmp_path, driver):
     stores = mount(metadata := MetaData())
 
     async def use(engine):
+        opened_by_qstore.add(engine.dialect)  # as `open` does, which has no option for a pool of one on SQLite
         kv, connections, is_taken = stores.localkv(engine), set(), asyncio.Event()
         event.listen(engine.pool, "connect", lambda connection, _: connections.add(connection))
         event.listen(engine.pool, "close", lambda connection, _: connections.remove(connection))
