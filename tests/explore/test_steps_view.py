@@ -224,7 +224,7 @@ def test_polars_reads_each_sql_view_as_the_manual_says(tasks, empty_engine):
     tasks["finish"].send_many(empty_engine, [{"value": None}] * 100)
     tasks["finish"].schedule(empty_engine, "key", every=60, arguments={"value": 1})
     names = set(re.findall(r"qstore_\w+_view", str(qstore.View.engines.__doc__)))
-    assert len(names) == 13
+    assert len(names) == 14
     with qstore.open_view(empty_engine) as view:
         for name in names:
             has_arguments = name in ("qstore_calls_view", "qstore_schedules_view")

@@ -124,7 +124,8 @@ def test_why_a_ready_message_waits(queue: Queue) -> None:
     if queue.has_neighbour:
         queue.worker("elsewhere", 0, ["report"], queue="other")
     queue.ready_for(3000)
-    assert queue.findings() == {}
+    has_ready_call = queue.has_neighbour and not queue.is_ordered
+    assert list(queue.findings()) == (["no worker"] if has_ready_call else [])
     queue.ready_for(2 * DAY)
     assert "ready for 2 d 0 h, and no worker has been seen" in queue.findings()["no worker"].sentence
 
