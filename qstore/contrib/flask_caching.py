@@ -14,12 +14,9 @@ from qstore.compat.cachelib import timeout_in_seconds
 from qstore.contrib.keyspace import Keyspace
 from qstore.contrib.pickles import OUTDATED, note_outdated
 from qstore.errors import InvalidInput
-from qstore.localkv.arguments import FLASK_CACHE_PREFIX
+from qstore.localkv.arguments import FLASK_CACHE_PREFIX, FLASK_SESSION_PREFIX
 
 Timeout = int | timedelta | None
-
-_CACHELIB_PREFIX = "cachelib:"
-"""The default outside Flask-Caching, whose `clear` must not delete the sessions of Flask-Session."""
 
 
 class _Serializer(RedisSerializer):
@@ -38,7 +35,6 @@ class QstoreCache(BaseCache):
     It takes the options `url` or `localkv`, `max_size`, `prefix`, `hash_keys`, `pool_size`, `pooled` and `durability`.
     `key_prefix` is cachelib's name for `prefix`, and means the default if it is empty. Flask-Caching passes
     `CACHE_QSTORE_URL` as `url`, `CACHE_KEY_PREFIX` as `prefix`, and the others from `CACHE_OPTIONS`.
-    The default prefix is `flask_cache_` with Flask-Caching, and `cachelib:` if you create the cache yourself.
     """
 
     serializer: BaseSerializer = _Serializer()
@@ -48,24 +44,27 @@ class QstoreCache(BaseCache):
         self,
         default_timeout: int = 300,
         ignore_delete_many_errors: bool = False,
-        prefix: str = _CACHELIB_PREFIX,
+        prefix: str = FLASK_CACHE_PREFIX,
         *,
         key_prefix: str | None = None,
         **options: Any,
     ) -> None:
         super().__init__(default_timeout)
         self.ignore_delete_many_errors = ignore_delete_many_errors  # Flask-Caching 2.4 has no such argument
-        if key_prefix and prefix not in (_CACHELIB_PREFIX, key_prefix):
+        if key_prefix and prefix not in (FLASK_CACHE_PREFIX, key_prefix):
             raise InvalidInput("key_prefix", "expected only one of key_prefix and prefix, which mean the same")
         self._keys = Keyspace(prefix=key_prefix or prefix, **options)
+        self._spared: tuple[str, ...] = ()
 
     @classmethod
     @override
     def factory(cls, app: Flask, config: dict[str, Any], args: list[Any], kwargs: dict[str, Any]) -> QstoreCache:
         options: dict[str, Any] = {"url": config.get("CACHE_QSTORE_URL")}
-        if not kwargs.get("key_prefix"):
-            options["prefix"] = config.get("CACHE_KEY_PREFIX") or FLASK_CACHE_PREFIX
-        return cls(*args, **options | kwargs)
+        if config.get("CACHE_KEY_PREFIX") and not kwargs.get("key_prefix"):
+            options["prefix"] = config["CACHE_KEY_PREFIX"]
+        cache = cls(*args, **options | kwargs)
+        cache._spared = (FLASK_SESSION_PREFIX,)  # clearing the application's cache must not log its users out
+        return cache
 
     @override
     def get(self, key: str) -> Any:
@@ -104,7 +103,7 @@ class QstoreCache(BaseCache):
 
     @override
     def clear(self) -> bool:
-        self._keys.clear()
+        self._keys.clear(self._spared)
         return True
 
     @override

@@ -11,7 +11,7 @@ from qstore.backends.urls import Target
 from qstore.common.validation import Seconds, check_int, check_text
 from qstore.contrib.shared_stores import POOL_SIZE, LazyStore, store_at
 from qstore.errors import InvalidInput, InvalidType
-from qstore.localkv import LocalKvRepository
+from qstore.localkv import LocalKvRepository, batches
 from qstore.localkv.arguments import OWN_PREFIX
 from qstore.localkv.caches.eviction import bound_of, log
 from qstore.localkv.caches.layout import HASHED, digest
@@ -126,9 +126,10 @@ class Keyspace:
         self._make_room([len(str(total))])
         return total
 
-    def clear(self) -> int:
-        """Delete all keys of this back end. Returns their number."""
-        return self.kv.delete_prefix(self._prefix)
+    def clear(self, spared: tuple[str, ...] = ()) -> int:
+        """Delete the keys of this back end, except the stored keys with a `spared` prefix. Returns their number."""
+        table = table_of(self.kv)
+        return batches.delete_prefix(table.database, table.operations, self._prefix, spared)
 
     def _fits(self, value: bytes) -> bool:
         return self._bound is None or len(value) <= self._bound.largest_value(table_of(self.kv))

@@ -24,11 +24,13 @@ PAUSE = 0.12
 """Longer than the 0.1 s after which a waiting writer of SQLite tries again."""
 
 
-def delete_prefix(database: Database, operations: LocalKvOperations, prefix: str) -> int:
-    """Return the number of live keys."""
+def delete_prefix(database: Database, operations: LocalKvOperations, prefix: str, spared: tuple[str, ...] = ()) -> int:
+    """Return the number of live keys. qstore's own keys stay, and so do those with one of the `spared` prefixes."""
+    spared = (OWN_PREFIX, *spared)
     if database.is_callers:
-        return database.write(_delete_in_one_transaction, operations, prefix)
-    return in_sequence(_delete_in_batches(database.read, database.write, operations, prefix, _turn_on(database)))
+        return database.write(_delete_in_one_transaction, operations, prefix, spared)
+    turn = _turn_on(database)
+    return in_sequence(_delete_in_batches(database.read, database.write, operations, prefix, spared, turn))
 
 
 def purge_expired(database: Database, operations: LocalKvOperations) -> int:
@@ -56,15 +58,22 @@ def _turn_on(database: Database) -> _Turn:
     return _Turn(TURN if database.dialect == "sqlite" else math.inf)
 
 
-def _delete_in_one_transaction(tx: Transaction, operations: LocalKvOperations, prefix: str) -> int:
+def _delete_in_one_transaction(
+    tx: Transaction, operations: LocalKvOperations, prefix: str, spared: tuple[str, ...]
+) -> int:
     def run(operation: Callable[..., Any], *args: object) -> Any:
         return operation(tx, *args)
 
-    return in_sequence(_delete_in_batches(run, run, operations, prefix, _Turn(math.inf)))
+    return in_sequence(_delete_in_batches(run, run, operations, prefix, spared, _Turn(math.inf)))
 
 
 def _delete_in_batches(
-    read: Callable[..., Any], write: Callable[..., Any], operations: LocalKvOperations, prefix: str, turn: _Turn
+    read: Callable[..., Any],
+    write: Callable[..., Any],
+    operations: LocalKvOperations,
+    prefix: str,
+    spared: tuple[str, ...],
+    turn: _Turn,
 ) -> Operations[int]:
     count = 0
     start = prefix.encode()
@@ -72,7 +81,7 @@ def _delete_in_batches(
         reading = read(operations.keys_from, prefix, start, BATCH + 1)
         found = yield reading
         keys = [key.decode(errors="surrogateescape") for key in found[:BATCH]]
-        deleted: int = yield write(operations.delete_many, [key for key in keys if not key.startswith(OWN_PREFIX)])
+        deleted: int = yield write(operations.delete_many, [key for key in keys if not key.startswith(spared)])
         count += deleted
         if len(found) <= BATCH:
             return count

@@ -81,26 +81,19 @@ def test_a_file_is_created_at_the_first_use_and_a_missing_url_is_refused_at_once
 def test_key_prefix_is_another_name_for_prefix(kv):
     for name, key_prefix in {"a": "shop:", "b": "", "c": None}.items():
         QstoreCache(localkv=kv, key_prefix=key_prefix).set(name, 1)
-    assert [key for key, _ in kv.iter_prefix("")] == ["cachelib:b", "cachelib:c", "shop:a"]
+    assert [key for key, _ in kv.iter_prefix("")] == ["flask_cache_b", "flask_cache_c", "shop:a"]
     with pytest.raises(InvalidInput, match="only one of key_prefix and prefix"):
         QstoreCache(localkv=kv, prefix="one:", key_prefix="other:")
 
 
-@pytest.mark.parametrize("config", [{}, {"CACHE_KEY_PREFIX": ""}, {"CACHE_OPTIONS": {"key_prefix": ""}}])
-def test_flask_caching_and_a_cache_without_a_prefix_do_not_clear_each_other(kv_url, kv, config):
-    cache, sessions = cache_on(kv_url, **config), QstoreCache(url=kv_url)
+def test_clearing_the_cache_keeps_the_sessions_of_a_cache_without_options(kv_url, kv):
+    cache, sessions = cache_on(kv_url), QstoreCache(url=kv_url)
     sessions.set("session:abc", 17)
+    cache.set_many({"price": 50, "sessions": 3, "tax": 7})
     cache.clear()
-    assert sessions.get("session:abc") == 17
-    cache.set("price", 50)
+    assert list(kv.iter_prefix("")) == [("flask_cache_session:abc", b"17")]
     sessions.clear()
-    assert list(kv.iter_prefix("")) == [("flask_cache_price", b"50")]
-
-
-def test_flask_caching_takes_either_name_of_the_prefix_as_an_option(kv_url, kv):
-    for name in "prefix", "key_prefix":
-        cache_on(kv_url, CACHE_OPTIONS={name: "shop:"}).set(name, 1)
-    assert [key for key, _ in kv.iter_prefix("")] == ["shop:key_prefix", "shop:prefix"]
+    assert list(kv.iter_prefix("")) == []
 
 
 def test_sessions_with_hashed_keys_show_no_id_and_outlast_the_cache(kv_url, kv):

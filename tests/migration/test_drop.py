@@ -78,6 +78,14 @@ def test_caches_and_expired_keys_and_own_keys_are_no_data(stores, empty_engine, 
     assert "qstore_localkv_kv" not in tables(empty_engine)
 
 
+def test_sessions_under_the_prefix_of_the_cache_are_data(stores, empty_engine, tmp_path):
+    kv = stores.localkv(empty_engine)
+    kv.delete("key")
+    kv.put("flask_cache_session:abc", b"1")
+    with pytest.raises(InvalidInput, match="1 key"):
+        dropping(tmp_path / "revisions", "'activity.v1', 'localkv.v1'").upgrade(empty_engine)
+
+
 def test_a_missing_store_is_skipped_unless_strict(stores, empty_engine, tmp_path, caplog):
     arguments = "'localqueue.v1', prefix='qstore_mail_'"
     before = tables(empty_engine)

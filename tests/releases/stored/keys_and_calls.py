@@ -71,7 +71,7 @@ class Shop:
         self.engine = create_engine(url, isolation_level="READ COMMITTED" if url.startswith("mysql") else None)
         self.kv = stores.localkv(self.engine)
         self.carts = stores.localqueue(self.engine).typed(Cart)
-        self.cache = QstoreCache(url=cache_url, prefix="flask_cache_", default_timeout=DAY)
+        self.cache = QstoreCache(url=cache_url, default_timeout=DAY)
         self.region = make_region().configure("qstore", arguments={"url": cache_url, "ttl": DAY})
         storage = limits.storage.storage_from_string("qstore://", url=cache_url)
         self.limiter = limits.strategies.FixedWindowRateLimiter(storage)
