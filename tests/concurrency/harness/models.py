@@ -21,20 +21,23 @@ PARKED = "__parked__"
 class Model:
     """The state of a store."""
 
+    is_strict = False
+    """Whether a missing message makes each lease or receipt stale, as in the caller's transaction."""
+
     def check(self, call: Call, now: float) -> None:
         """Raise AssertionError if the call must not end like this."""
         getattr(self, f"_{call.operation}")(call, now)
 
-    @staticmethod
-    def settled(call: Call, given: list[tuple[int, bool]], *, may_be_gone: bool = True) -> list[int]:
+    def settled(self, call: Call, given: list[tuple[int, bool]], count: int, *, may_be_gone: bool = True) -> list[int]:
         """Return the messages that the call has changed. Checks whether it raised StaleLease or StaleReceipt.
 
-        `given`: the messages that exist, and whether the lease or receipt is current.
+        `given`: the messages that exist, and whether the lease or receipt is current. `count` includes the others.
         """
         current = {id for id, is_current in given if is_current}
-        is_stale = len(current) < len(given) or not (given or may_be_gone)
+        misses_one = len(given) < count and (self.is_strict or not may_be_gone)
+        is_stale = len(current) < len(given) or misses_one
         # If a call gets a current and an old lease of one message, it may ack the message before it compares the other.
-        if not (is_stale and given and {id for id, _ in given} == current):
+        if misses_one or not (is_stale and given and {id for id, _ in given} == current):
             assert call.outcome == ("stale" if is_stale else "done"), f"the current ones are those of {current}"
         return [] if call.outcome == "stale" else sorted(current)
 
@@ -155,7 +158,7 @@ class TransportModel(Model):
     def _current(self, call: Call, *, may_be_gone: bool = True) -> list[int]:
         found = [(seq, self.messages[seq], until) for seq, until in call.given["fences"] if seq in self.messages]
         given = [(seq, (it.holder, it.expiry) == (call.client, until)) for seq, it, until in found]
-        return self.settled(call, given, may_be_gone=may_be_gone)
+        return self.settled(call, given, len(call.given["fences"]), may_be_gone=may_be_gone)
 
     def _ack(self, call: Call, _now: float) -> None:
         for seq in self._current(call):
@@ -266,7 +269,9 @@ class QueueModel(Model):
     def _current(self, call: Call, *, may_be_gone: bool = True) -> list[int]:
         handles = [(int(handle.partition(":")[0]), handle.partition(":")[2]) for handle in call.given["handles"]]
         given = [(id, self.messages[id].receipt == receipt) for id, receipt in handles if id in self.messages]
-        return self.settled(call, given, may_be_gone=may_be_gone)
+        if self.is_strict and call.operation != "extend":
+            given = [(id, is_current and not self.messages[id].given_back) for id, is_current in given]
+        return self.settled(call, given, len(handles), may_be_gone=may_be_gone)
 
     def _ack(self, call: Call, _now: float) -> None:
         for id in self._current(call):

@@ -60,6 +60,7 @@ def run_sequence(backend: Backend, store: str, seed: int, steps: int = 200) -> N
     random, clock = Random(seed), ManualClock()
     kind, client = STORES[store]
     model = kind()
+    model.is_strict = backend.joins
     history = _CheckedCalls(model, clock)
     names = map("m{}".format, count())
     clients = []
