@@ -170,7 +170,7 @@ def check_that_other_calls_go_on(app):
 
 
 def end_of(call, write):
-    ends = {"cancelled": {*write.cancels, *write.supersedes}, None: write.deletes, "dead": write.kills}
+    ends = {"cancelled": {*write.cancels, *write.supersedes, *write.deletes}, None: write.acks, "dead": write.kills}
     return next((end for end, states in ends.items() if call.state in states), "succeeded")
 
 

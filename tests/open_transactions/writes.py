@@ -23,6 +23,7 @@ class Write:
     queues: Collection = ("plain", "ordered")
     cancels: Collection = ()
     deletes: Collection = ()
+    acks: Collection = ()
     kills: Collection = ()
     frees: Collection = ()
     replaces: Collection = ()
@@ -176,8 +177,8 @@ WRITES = {
     ),
     # With a running worker, `purge` and the claims would also touch the ticks.
     "purge": Write(on_queue(lambda store, ids: store.purge()), RESTING, ["plain"], deletes=ALL - DEAD, locks_gaps=True),
-    "ack": Write(each_claimed("ack"), READY, deletes=ALL),
-    "ack_many": Write(claimed(lambda store, leases: store.ack_many(leases)), READY, deletes=ALL),
+    "ack": Write(each_claimed("ack"), READY, acks=ALL),
+    "ack_many": Write(claimed(lambda store, leases: store.ack_many(leases)), READY, acks=ALL),
     "nack": Write(each_claimed("nack"), READY),
     "give_back": Write(each_claimed("give_back"), READY),
     "extend": Write(each_claimed("extend", 2), READY),
