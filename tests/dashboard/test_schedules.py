@@ -10,6 +10,11 @@ from tests.support.reports import Reports
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
 
+def keys_without_forms(app):
+    keys = app.keys()
+    return [key for key in keys if not key.startswith("qstore:form:")]
+
+
 @pytest.fixture
 def app(empty_engine, monkeypatch):
     monkeypatch.setattr(import_module("qstore.dashboard.pages.schedules"), "MOST", 2)
@@ -52,7 +57,7 @@ def test_buttons_run_pause_resume_and_remove(app):
         assert "Resumed the schedule" in visit(resume, "POST").text
         assert not app.schedules()[0].is_paused
         assert "Removed the schedule" in visit(visit(page.link("Remove")).forms[0], "POST").text
-        assert len([key for key in app.keys() if not key.startswith("qstore:form:")]) == 8  # noqa: SIM118
+        assert len(keys_without_forms(app)) == 8
         visit(page.link("Remove"), status=404)
         visit(run.replace("token=", "token=other"), "POST", status=400)
 
@@ -62,7 +67,7 @@ def test_a_schedule_in_code_can_be_removed(empty_engine):
     with browsing(empty_engine) as visit:
         question = visit(visit("schedules").link("Remove"))
         assert "No schedule has been seen" in visit(question.forms[0], "POST").text
-    assert [key for key in app.keys() if not key.startswith("qstore:form:")] == []  # noqa: SIM118
+    assert keys_without_forms(app) == []
 
 
 def test_a_schedule_in_code_can_be_paused_and_resumed(empty_engine):
