@@ -1,4 +1,4 @@
-"""What an operator wants to do, and to which calls. Commands and the dashboard show both, and `Calls.apply` acts."""
+"""An operator's action, and the selection of calls to which `Calls.apply` applies that action."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ _log = logging.getLogger("qstore.explore")
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What an action would do."""
+    """The preview of an action: the calls that the action would change, and its effects on other calls."""
 
     action: Action
     selection: Selection

@@ -1,4 +1,4 @@
-"""What the pages of calls advise an operator, and how they show errors and ticks."""
+"""The dashboard's pages of calls give advice to an operator, and show errors and the ticks of schedules."""
 
 import re
 import time

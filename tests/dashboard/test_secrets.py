@@ -22,7 +22,7 @@ from tests.support.marks import MYSQL, POSTGRESQL
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
 SECRET = token_hex(6)
-"""It is random, because a traceback quotes the source."""
+"""The secret is random, because a traceback would show a literal secret in its lines of source code."""
 
 WEEK = 7 * 86400
 
