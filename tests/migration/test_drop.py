@@ -7,7 +7,7 @@ from argparse import Namespace
 import pytest
 from sqlalchemy import Column, Integer, MetaData, Table, column, inspect, table, update
 
-from qstore import Event, InvalidInput, migrate, mount
+from qstore import Event, InvalidInput, Tasks, migrate, mount
 from tests.migration.outputs import warnings
 from tests.support.host_revisions import Revisions
 
@@ -84,6 +84,22 @@ def test_sessions_under_the_prefix_of_the_cache_are_data(stores, empty_engine, t
     kv.put("flask_cache_session:abc", b"1")
     with pytest.raises(InvalidInput, match="1 key"):
         dropping(tmp_path / "revisions", "'activity.v1', 'localkv.v1'").upgrade(empty_engine)
+
+
+def test_a_schedule_made_at_run_time_is_data(empty_engine, tmp_path):
+    tasks = Tasks(MetaData())
+    migrate.upgrade(empty_engine, naming=tasks.stores.naming)
+
+    @tasks.task
+    def report() -> None: ...
+
+    report.schedule(empty_engine, "user:ada", cron="0 9 * * *")
+    revisions = dropping(tmp_path / "revisions", "'activity.v1', 'localkv.v1'")
+    with pytest.raises(InvalidInput, match=r"has 1 schedule, .* -x drop_data=yes"):
+        revisions.upgrade(empty_engine)
+    assert report.unschedule(empty_engine, "user:ada")
+    revisions.upgrade(empty_engine)
+    assert "qstore_localkv_kv" not in tables(empty_engine)
 
 
 def test_a_missing_store_is_skipped_unless_strict(stores, empty_engine, tmp_path, caplog):
