@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 import qstore
 from qstore import cli, steps
 from tests.calls.displays import app, displays, run, trips
+from tests.support.conditions import wait_until
 from tests.support.dashboard_pages import browsing
 
 pytestmark = [pytest.mark.exhaustive_if(empty_engine="postgresql"), pytest.mark.slow]
@@ -112,6 +113,37 @@ def test_failed_steps_are_named_with_the_way_out(app, trips):
     run(app, "retry", sent.ref, "--failed-steps")
     assert "Only a dead call" in run(app, "retry", sent.ref, "--failed-steps", code=1)
     assert trips.work() == ["ada", "bob"]
+
+
+def test_explain_says_how_a_call_waits_again_for_a_late_signal(app):
+    @app.task(atomic=False)
+    def refund(*, declines: bool) -> None:
+        try:
+            app.calls.append(steps.wait("the approval", "approved", timeout=0.001))
+        except steps.NoSignal:
+            if not declines:
+                raise
+            steps.run("decline", reject)
+
+    def reject() -> None:
+        raise qstore.Reject("declined")
+
+    waiting, declining = (refund.send(app.engine, declines=declines) for declines in (False, True))
+
+    def have_died():
+        app.drain()
+        return len(app.reasons()) == 2
+
+    wait_until(have_died)
+    page, _, explained = displays(app, waiting)
+    assert "A plain retry does not wait again" in page
+    assert f"{waiting.ref} --from-step 'the approval'" in explained
+    assert not any("wait again" in text for text in displays(app, declining))
+
+    app.tasks.signal(app.engine, "approved", "ada")
+    run(app, "retry", waiting.ref, "--from-step", "the approval")
+    app.drain()
+    assert app.calls == ["ada"]
 
 
 @pytest.mark.parametrize(
