@@ -1,6 +1,7 @@
 """Steps that send calls, `steps.wait_for`, cancelled dependencies, and timeouts in `tasks.drain`."""
 
 import asyncio
+import time
 from contextlib import suppress
 
 import pytest
@@ -316,6 +317,7 @@ def test_drain_waits_for_calls_and_cancels_chains(each_app):
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 def test_drain_times_out_the_open_waits_but_not_later_ones(each_app, queue):
     app = each_app
+    app.clock.now = time.time()  # on a server, a call of an ordered queue has the time of its sender's machine
 
     @workflow(app, queue=queue)
     async def remind(flow):
