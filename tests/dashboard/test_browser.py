@@ -99,11 +99,12 @@ def page(browser: Browser, shop: Engine, server: Server) -> Iterator[Page]:
 
     with ExitStack() as stack:
         url = stack.enter_context(server(shop))
+        home, _, _ = url.partition("?")  # the URL of `qstore web` has a token
         page = stack.enter_context(browser.new_context()).new_page()
         page.on("console", lambda said: problems.append(said.text) if said.type in ("error", "warning") else None)
         page.on("pageerror", lambda error: problems.append(error.message))
         page.on("dialog", dismiss)
-        page.on("request", lambda request: None if request.url.startswith(url) else problems.append(request.url))
+        page.on("request", lambda request: None if request.url.startswith(home) else problems.append(request.url))
         page.goto(url)
         yield page
     assert problems == []
