@@ -12,6 +12,7 @@ from sqlalchemy import NullPool, create_engine
 from sqlalchemy.orm import Session
 
 from qstore import StoreBusy
+from qstore.tasks.sending.deduplication import key_of
 from tests.open_transactions.application import LEASE, QUEUES, Application, until
 from tests.open_transactions.cases import cases
 from tests.open_transactions.states import RESTING, STATES, WITH_UNDO, has_started, is_parked, signal, succeed_meanwhile
@@ -49,6 +50,7 @@ def test_an_open_transaction_holds_back_only_the_calls_that_it_has_touched(app, 
         write = replace(write, states=set(write.states) - set(write.misses))
         if write.locks_gaps:
             engine = engine.execution_options(isolation_level="READ COMMITTED")
+        add_keys_after_those_of_other_calls(app)
     touched, firsts = [], []
     if states := (set(RESTING) - {"ready"}).intersection(write.states):
         with app.working():
@@ -85,6 +87,13 @@ def test_an_open_transaction_holds_back_only_the_calls_that_it_has_touched(app, 
         expect(app, firsts + running, "succeeded")
     assert [call.name for call in untouched + running if app.runs[call.name] != 1] == []
     check_effects(app, touched + live, write if ending == "commit" else unchanged)
+
+
+def add_keys_after_those_of_other_calls(app):
+    """If InnoDB splits a page before a row that is locked at REPEATABLE READ, the lock extends to the previous row."""
+    for queue, kind in product(QUEUES, ["atomic", "bare", "hasty", "workflow"]):
+        key = key_of(app.tasks.all_queues[0], f"{queue}_{kind}", f"{queue} others", has_period=False)
+        app.tasks.stores.localkv(app.engine).put(key, b"0")
 
 
 def prepare(app, write, states, firsts):
