@@ -107,12 +107,17 @@ class StrictReplay:
 
     @cached_property
     def _skipped_steps_without_place(self) -> list[Checkpoint]:
-        """The steps without a place that precede a sleep or wait, if this run reached neither before a new step."""
+        """The steps without a place that precede a sleep or wait, if this run reached neither before a new step.
+
+        A step without an end does not count. It comes from qstore 0.3.0, which stored no caught errors, so a step that
+        failed before it only seems to be new.
+        """
         stored = self._checkpoints.stored.values()
         skipped = [step for step in stored if step.name not in self._seen and not step.is_marker]
         last_wait = max((step.started_at for step in skipped if _is_wait(step)), default=0)
         earlier = [step for step in skipped if step.kind in _OUTCOMES and step.started_at < last_wait]
-        return sorted((step for step in earlier if _place_of(step) is None), key=attrgetter("started_at"))
+        without_place = [step for step in earlier if _place_of(step) is None and step.until is not None]
+        return sorted(without_place, key=attrgetter("started_at"))
 
 
 def with_place(step: Checkpoint, place: str | None) -> Checkpoint:
