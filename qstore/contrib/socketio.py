@@ -370,7 +370,10 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
 
 
 def _overrides_publishing(manager: type[Any], base: type[Any]) -> bool:
-    """A subclass can publish twice for an emit. Like an application's engine, it can also choose a tenant for each."""
+    """A subclass can publish twice for an emit. Like an application's engine, it can also choose a tenant for each.
+
+    Despite its underscore, `_publish` is the method that python-socketio asks each manager to implement.
+    """
     return manager._publish is not base._publish or manager._topic is not base._topic
 
 
