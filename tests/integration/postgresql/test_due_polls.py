@@ -31,14 +31,14 @@ class Consumer:
         self.queue = LocalQueueRepository(self.engine, naming=MOUNTED)
         self.polls = []
         self.is_listening = threading.Event()
-        poll = Listener._poll
+        count = Listener._count  # `_poll` also runs without a statement, for as long as a woken call claims
 
-        def counted(listener, calls):
+        def counted(listener, *args):
             self.polls.append(listener)
             self.is_listening.set()
-            return poll(listener, calls)
+            return count(listener, *args)
 
-        monkeypatch.setattr(Listener, "_poll", counted)
+        monkeypatch.setattr(Listener, "_count", counted)
 
     def take(self, count, *, retries=False):
         """Ack `count` messages. With `retries`, each first comes back after a delay."""
