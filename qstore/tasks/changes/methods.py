@@ -50,8 +50,7 @@ class ModelChanges(Catalog):
 
         A bulk statement is refused whatever `where` says, and even if it matches no row. An upsert counts as an insert,
         and as an update of the columns that it sets. A statement on another `Table` object with the same name, such as
-        a reflected table, is not seen. A relationship with `post_update` sends a call only if it has a many-to-one
-        side. To watch many-to-many links, give the link table its own model.
+        a reflected table, is not seen. To watch many-to-many links, give the link table its own model.
 
         Args:
             model: A mapped class. Its subclasses count too.

@@ -26,14 +26,18 @@ class Note(NamedTuple):
     detail: Any = None
 
 
-class Update(NamedTuple):
-    """The key of an object before its UPDATE, and the attributes that the UPDATE has expired.
+@dataclass(slots=True)
+class Update:
+    """The UPDATE of one object in a running flush."""
 
-    With `eager_defaults`, the object can have its new identity before `after_update`.
-    """
-
+    connection: Connection
     key: Key
-    expired: set[str]
+    """The key of the row so far. With `eager_defaults`, the object can have its new identity before `after_update`."""
+    unnoted: dict[Watch, frozenset[str]]
+    """The watches that have no note of this change yet, each with the attributes whose change counts."""
+    expired: set[str] = field(default_factory=set)
+    """The attributes that the UPDATE has expired."""
+    has_ended: bool = False
 
 
 class Write(NamedTuple):

@@ -195,6 +195,22 @@ def test_a_relationship_with_post_update_sends_its_call(shop):
     assert shop.commit() == []
 
 
+@pytest.mark.parametrize("changed", ["whole_id", True])
+@in_shop
+def test_a_list_with_post_update_and_no_backref_sends_the_calls_of_its_members(shop, changed):
+    shop.commit(whole := Order(id=1), part := Gift(id=2), muted_part := Order(id=3))
+    shop.on(changed=changed)
+    whole.parts = [part, Order(id=4)]
+    assert shop.commit() == [("order", 2)]
+    with shop.tasks.muted(shop.session):
+        whole.parts.append(muted_part)
+    assert shop.commit() == []
+    assert shop.stored(Order.whole_id) == [None, 1, 1, 1]
+    shop.session.delete(whole)
+    assert sorted(shop.commit()) == [("order", 2), ("order", 3), ("order", 4)]
+    assert shop.stored(Order.whole_id) == [None, None, None]
+
+
 def test_an_atomic_task_is_refused_also_after_its_commit(watched):
     @watched.tasks.on(Order, deleted=True)
     @watched.task()
