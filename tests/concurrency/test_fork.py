@@ -10,13 +10,14 @@ import pytest
 
 from qstore import LocalKvRepository, open_engine
 from tests.support import forks
+from tests.support.marks import exhaustive
 
 pytestmark = pytest.mark.slow
 
 
 ROOT = Path(__file__).parents[2]
 
-ENDS = ("_exit", "exit")
+ENDS = (exhaustive("_exit"), "exit")
 """How a child ends: at once, or after Python's finalization, as scripts do."""
 
 

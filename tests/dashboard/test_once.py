@@ -68,6 +68,7 @@ def click_twice(visit, form):
         return list(pool.map(lambda _: visit(form, "POST"), range(2)))
 
 
+@pytest.mark.exhaustive_if(incident="mysql", kind=["ref", "ticked"])
 @each_kind
 @each_action
 def test_a_stale_confirmation_skips_a_retried_call_and_leaves_a_new_one(incident, visit, kind, verb):
@@ -81,6 +82,7 @@ def test_a_stale_confirmation_skips_a_retried_call_and_leaves_a_new_one(incident
     incident.assert_changed(verb, counted_by(kind) - {1}, runs)
 
 
+@pytest.mark.exhaustive_if(incident="mysql", kind=["ref", "ticked"])
 @each_kind
 @each_action
 def test_a_double_click_acts_once_and_shows_its_success_twice(incident, visit, kind, verb):

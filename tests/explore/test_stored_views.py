@@ -321,6 +321,7 @@ def broken_views(target):
     return [finding for finding in qstore.doctor(target) if finding.kind == "broken view"]
 
 
+@pytest.mark.exhaustive_if(engine="mysql", removed="qstore_orders_")
 @only_on("sqlite", MYSQL)
 @pytest.mark.parametrize(("removed", "options"), [("qstore_orders_", []), ("qstore_", ["--drop"])])
 def test_doctor_reports_the_views_of_removed_stores_and_the_script_removes_them(engine, removed, options):

@@ -98,6 +98,7 @@ else:
 """
 
 
+@pytest.mark.exhaustive_if(driver="aiomysql")
 @only_unix("it forks")
 @pytest.mark.parametrize("driver", ["pymysql", "mysqldb", "asyncmy", "aiomysql"])
 def test_a_forked_child_does_not_keep_the_locks_of_its_killed_parent(url, driver):

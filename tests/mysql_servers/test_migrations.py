@@ -103,6 +103,7 @@ def test_stores_in_another_database(engine: Engine) -> None:
         assert tables_of(other) == []
 
 
+@pytest.mark.exhaustive_if(store="transport", way="upgrade")
 @pytest.mark.exhaustive_if(store="localkv", way="create_all")
 @pytest.mark.exhaustive_if(store=["localqueue", "activity"])
 @pytest.mark.slow
@@ -120,7 +121,7 @@ def test_a_creation_goes_on_after_a_kill(engine: Engine, upgraded: dict[str, Any
 
 
 @pytest.mark.exhaustive_if(to="activity.v1")
-@pytest.mark.exhaustive_if(store=["localqueue", "activity"], to=None)
+@pytest.mark.exhaustive_if(store=["transport", "localqueue", "activity"], to=None)
 @pytest.mark.slow
 @pytest.mark.parametrize(("store", "to"), [*((store, None) for store in STORES), ("activity", "activity.v1")])
 def test_a_downgrade_goes_on_after_a_kill(engine: Engine, store: str, to: str | None) -> None:

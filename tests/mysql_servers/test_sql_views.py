@@ -13,6 +13,8 @@ from tests.support import mysql
 from tests.support.cli_runner import run
 from tests.support.clients import run_in_client
 from tests.support.filled_stores import shown
+from tests.support.marks import exhaustive
+from tests.support.situations import disposed
 
 pytestmark = [pytest.mark.mysql, pytest.mark.slow]
 
@@ -73,7 +75,9 @@ def add_plain_stores(engine):
     stores.localkv(engine).put("page", b"text")
 
 
-@pytest.fixture(scope="module", params=[(), ("qstore_",), ("shop_", "blog_")], ids=["plain", "tasks", "two mounts"])
+@pytest.fixture(
+    scope="module", params=[(), exhaustive(("qstore_",)), ("shop_", "blog_")], ids=["plain", "tasks", "two mounts"]
+)
 def engine(request):
     """An engine on a database with stored views, and with a table that has other collations."""
     with mysql.temporary(mysql.empty_database()) as url:
@@ -168,8 +172,9 @@ def cost_of(connection, query):
 def test_the_first_rows_cost_a_fraction_of_all_rows():
     views = [table(f"qstore_{kind}_view", column("queue")) for kind in ("calls", "steps", "queue", "messages")]
     with mysql.temporary(mysql.empty_database()) as url:
+        with disposed(create_engine(url, isolation_level="READ COMMITTED")) as pooled:
+            add_tasks(pooled, "qstore_", 150)
         engine = create_engine(url, poolclass=NullPool, isolation_level="READ COMMITTED")
-        add_tasks(engine, "qstore_", 150)
         mysql.rows(url, f"ANALYZE TABLE {', '.join(mysql.tables(url))}")
         with qstore.open_view(engine) as opened, opened.engine.connect() as connection:
             for view in views:

@@ -188,6 +188,7 @@ class Application:
 def nothing() -> None: ...
 
 
+@pytest.mark.exhaustive_if(database="mysql", kind=["signal", "after"])
 @pytest.mark.parametrize("kind", ["limit", "signal", "after", "pause"])
 @pytest.mark.parametrize("database", ["sqlite", POSTGRESQL, MYSQL])
 def test_a_poll_and_a_call_read_no_more_beside_many_waiting_calls(tmp_path, monkeypatch, database, kind):

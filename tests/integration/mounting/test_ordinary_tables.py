@@ -188,6 +188,7 @@ def finish(shop, engine, calls):
     assert left == {"limited:held back", *(f"{queue}:{then}" for queue in QUEUES for then in ("sleep", "cancelled"))}
 
 
+@pytest.mark.exhaustive_if(empty_engine="sqlite", way="metadata")
 @pytest.mark.exhaustive_if(empty_engine="postgresql", way="reflected")
 @pytest.mark.parametrize(
     "way", ["reflected", on_postgresql("to the other kind"), pytest.param("metadata", marks=pytest.mark.slow)]
