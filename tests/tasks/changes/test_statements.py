@@ -195,6 +195,21 @@ def test_a_relationship_with_post_update_sends_its_call(shop):
     assert shop.commit() == []
 
 
+@in_shop
+def test_post_update_sends_its_call_although_an_earlier_listener_expires_the_object(shop):
+    def expire(session, _context):
+        session.expire(row)
+
+    shop.commit(row := Order(id=1))
+    event.listen(Session, "after_flush", expire)
+    try:
+        shop.on(changed="next_id")
+        row.next = row
+        assert shop.commit() == [("order", 1)]
+    finally:
+        event.remove(Session, "after_flush", expire)
+
+
 @pytest.mark.parametrize("changed", ["whole_id", True])
 @in_shop
 def test_a_list_with_post_update_and_no_backref_sends_the_calls_of_its_members(shop, changed):
