@@ -93,6 +93,18 @@ def test_changes_stay_muted_after_an_exception(shop, rolls_back):
     assert shop.commit() == [("order", 4)]
 
 
+@in_shop
+def test_a_relationship_stays_muted_after_an_exception(shop):
+    shop.commit(muted := Order(id=1), other := Order(id=2))
+    shop.on(changed="next_id")
+    with suppress(KeyError), shop.tasks.muted(shop.session):
+        muted.next = other
+        raise KeyError
+    other.next = muted
+    assert shop.commit() == [("order", 2)]
+    assert shop.stored(Order.next_id) == [2, 1]
+
+
 def test_muted_takes_async_sessions(app):
     def note(text: str) -> None: ...
 
