@@ -38,6 +38,7 @@ class Update:
     expired: set[str] = field(default_factory=set)
     """The attributes that the UPDATE has expired."""
     has_ended: bool = False
+    """Whether `after_update` has run. What expires later, as by a listener, is no change."""
 
 
 class Write(NamedTuple):
