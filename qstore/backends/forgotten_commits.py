@@ -29,7 +29,7 @@ from qstore.backends.writes import needs_commit
 from qstore.backends.zope import current_transaction, transaction_manager
 from qstore.common.callers import calling_line
 from qstore.common.loggers import keep_enabled
-from qstore.compat.sqlalchemy import before_async_close
+from qstore.compat.sqlalchemy.sessions import before_async_close
 from qstore.formats.naming import Naming
 
 NOT_SENT = (

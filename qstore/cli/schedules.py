@@ -17,7 +17,7 @@ from qstore.cli.output import MOST_ROWS, Json, Prefix, Schema, console, echo, pr
 from qstore.cli.repositories import writable
 from qstore.cli.stored_schedules import HEADINGS, cells, change_schedule, print_schedules
 from qstore.cli.work import find_worker
-from qstore.compat.sqlalchemy import greenlet_spawn
+from qstore.compat.sqlalchemy.greenlets import greenlet_spawn
 from qstore.errors import InvalidInput, short_repr
 from qstore.explore.schedules import Operator
 from qstore.repository.connections import engine_behind

@@ -22,7 +22,7 @@ from qstore.backends.database.together import (
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sqlite.driver_thread import AiosqliteThreadDatabase
 from qstore.backends.sqlite.probe import on_turso
-from qstore.compat.sqlalchemy import greenlet_spawn
+from qstore.compat.sqlalchemy.greenlets import greenlet_spawn
 from qstore.repository.base import AsyncRepository, Repository
 
 AnyRepository = TypeVar("AnyRepository", bound="Repository[Any] | AsyncRepository")

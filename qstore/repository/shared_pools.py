@@ -20,7 +20,8 @@ from sqlalchemy import Engine, Pool, QueuePool, event
 from qstore.backends.backend import backend_of
 from qstore.backends.database.cancellation import finish_if_cancelled
 from qstore.backends.database.mounted_pools import after_refusal
-from qstore.compat.sqlalchemy import greenlet_spawn, original_engine
+from qstore.compat.sqlalchemy.greenlets import greenlet_spawn
+from qstore.compat.sqlalchemy.pools import original_engine
 from qstore.repository.base import AsyncRepository, Repository
 from qstore.repository.connections import engine_behind, needs_dedicated_pool, on_engine
 

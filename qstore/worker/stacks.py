@@ -11,7 +11,7 @@ from traceback import walk_stack
 from types import FrameType, FunctionType, TracebackType
 from typing import Any, NamedTuple, TypeAlias
 
-from qstore.compat.sqlalchemy import frame_in_greenlet
+from qstore.compat.sqlalchemy.greenlets import frame_in_greenlet
 
 Runner: TypeAlias = "int | weakref.ref[asyncio.Task[Any]]"
 """The id of a thread, or an asyncio task."""

@@ -5,18 +5,10 @@ ruff's SLF001 cannot tell them from qstore's own private names, and sees neither
 
 import ast
 import re
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
-
-KINDS = (
-    *(ast.Assign, ast.AsyncFunctionDef, ast.ClassDef, ast.FunctionDef, ast.Name),
-    *(ast.Attribute, ast.Constant, ast.Import, ast.ImportFrom, ast.JoinedStr),
-)
-
-PRIVATE = re.compile(r"_(?!qstore)[a-zA-Z]\w*")
+from tests.compat.sources import ROOT, is_on_self, nodes_of, private_uses
 
 DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_make", "_mapping", "_replace"}
 """Names of named tuples, `sys`, `os` and SQLAlchemy's rows, which are public despite their underscore."""
@@ -25,16 +17,6 @@ UNDOCUMENTED_ATTRIBUTES = {"as_sql", "environment_context", "finalize_callback",
 UNDOCUMENTED_IMPORTS = re.compile(
     r"sqlalchemy\.util|psycopg\.generators|alembic\.script\.revision|.*\.MigrationStep$|(?!qstore).*\._[a-zA-Z]"
 )
-
-
-def nodes_of(path):
-    """Return the nodes of a module that the checks look at. The others would only make each check slower."""
-    tree = ast.parse(path.read_text(encoding="utf-8"))
-    return [node for node in ast.walk(tree) if isinstance(node, KINDS)]
-
-
-def is_on_self(node):
-    return isinstance(node, ast.Attribute) and getattr(node.value, "id", None) in ("self", "cls")
 
 
 def defined_names(nodes):
@@ -48,16 +30,6 @@ def defined_names(nodes):
             yield node.attr
         elif isinstance(node, ast.Assign) and getattr(node.targets[0], "id", None) == "__slots__":
             yield from ast.literal_eval(node.value)
-
-
-def private_uses(nodes):
-    """Yield each attribute and each string that is a private name, with this name."""
-    suffixes = {part for node in nodes if isinstance(node, ast.JoinedStr) for part in node.values}
-    for node in nodes:
-        if isinstance(node, ast.Attribute) and PRIVATE.fullmatch(node.attr):
-            yield node, node.attr
-        elif isinstance(node, ast.Constant) and node not in suffixes and PRIVATE.fullmatch(str(node.value)):
-            yield node, node.value
 
 
 def undocumented_uses(nodes):
@@ -77,7 +49,7 @@ def undocumented_uses(nodes):
 def test_only_compat_uses_the_private_names_of_other_packages():
     paths = [path for folder in ("qstore", "migrations") for path in (ROOT / folder).rglob("*.py")]
     modules = {path.relative_to(ROOT): nodes_of(path) for path in paths}
-    outside = {path: nodes for path, nodes in modules.items() if path.parent.name != "compat"}
+    outside = {path: nodes for path, nodes in modules.items() if "compat" not in path.parts}
     own = {name for nodes in outside.values() for name in defined_names(nodes)} | DOCUMENTED
     of_compat = {
         name for path in modules.keys() - outside for node, name in private_uses(modules[path]) if not is_on_self(node)

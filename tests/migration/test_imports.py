@@ -150,7 +150,7 @@ for name in [name for name in sys.modules if name.startswith("qstore.") and name
     package, _, last = name.rpartition(".")
     if package == "qstore.tasks.testing":  # it imports all its modules
         continue
-    if package == "qstore.compat":  # it has no public names, and its layer is below that of `load_on_use`
+    if package.startswith("qstore.compat"):  # it has no public names, and is below `load_on_use`
         continue
     delattr(sys.modules[package], last)
     if getattr(sys.modules[package], last, None) is not sys.modules[name]:

@@ -8,7 +8,7 @@ from sqlalchemy import AsyncAdaptedQueuePool, NullPool, event, select
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 import qstore
-from qstore.compat.sqlalchemy import await_only
+from qstore.compat.sqlalchemy.greenlets import await_only
 from tests.support.application import only_sqlite
 from tests.support.databases import async_url
 from tests.tasks.kinds import mysql_in_ci

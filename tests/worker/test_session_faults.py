@@ -11,7 +11,7 @@ from sqlalchemy.orm import SessionTransaction, sessionmaker
 
 import qstore
 from qstore import Worker
-from qstore.compat.sqlalchemy import check_atomic_sessions
+from qstore.compat.sqlalchemy.atomic_sessions import check_atomic_sessions
 from tests.support import mysql
 from tests.support.conditions import wait_until
 from tests.support.databases import for_worker

@@ -21,7 +21,7 @@ from sqlalchemy import Connection, Engine, NullPool, PoolProxiedConnection, even
 from qstore.backends.database.cancellation import finish_if_cancelled
 from qstore.backends.database.error_kinds import ERRORS, sqlstate
 from qstore.backends.database.side_pools import with_pool
-from qstore.compat.sqlalchemy import greenlet_spawn
+from qstore.compat.sqlalchemy.greenlets import greenlet_spawn
 from qstore.errors import QstoreError
 
 R = TypeVar("R")

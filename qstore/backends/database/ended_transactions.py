@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Connection, RootTransaction
 
 from qstore.backends.database.errors import display_name, in_one_line
-from qstore.compat.sqlalchemy import listen
+from qstore.compat.sqlalchemy.events import listen
 from qstore.errors import StoreBusy
 
 ROLLED_BACK = (

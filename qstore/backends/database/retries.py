@@ -7,7 +7,7 @@ import time
 
 from sqlalchemy import Dialect
 
-from qstore.compat.sqlalchemy import await_only
+from qstore.compat.sqlalchemy.greenlets import await_only
 
 RETRY_DELAYS = tuple(0.002 * 2 ** min(attempt, 6) for attempt in range(20))
 """Exponential backoff after a deadlock or serialization failure: the upper limits of the random delays, in seconds."""

@@ -32,7 +32,8 @@ from qstore.backends.mysql.engine import (
 from qstore.backends.mysql.lost_connections import RunningConnections
 from qstore.backends.mysql.settings import own_settings, uses_autocommit
 from qstore.backends.mysql.transaction import MySQLTransaction
-from qstore.compat.sqlalchemy import guard_level_changes, replace_connections, skip_rollback
+from qstore.compat.sqlalchemy.isolation_levels import guard_level_changes
+from qstore.compat.sqlalchemy.pools import replace_connections, skip_rollback
 from qstore.errors import QstoreError
 
 Ts = TypeVarTuple("Ts")

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Transaction
 
 from qstore.backends.database.error_kinds import ERRORS
 from qstore.backends.postgresql.engine import commits_each_statement
-from qstore.compat.sqlalchemy import listen
+from qstore.compat.sqlalchemy.events import listen
 
 Write = Callable[[Connection], object]
 

@@ -19,7 +19,8 @@ from qstore.backends.database.transaction import Row, StoreContext
 from qstore.backends.database.watcher import Watcher
 from qstore.backends.sqlite.aiosqlite_calls import call_in_thread, plain_cursor
 from qstore.backends.sqlite.group_commit import GroupCommit, SQLiteTransaction
-from qstore.compat.sqlalchemy import await_only, listeners_of
+from qstore.compat.sqlalchemy.events import listeners_of
+from qstore.compat.sqlalchemy.greenlets import await_only
 
 R = TypeVar("R")
 

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 from qstore.backends.aio.binds import is_async
 from qstore.backends.binds import Bind
 from qstore.common.validation import Seconds, seconds
-from qstore.compat.sqlalchemy import await_only
+from qstore.compat.sqlalchemy.greenlets import await_only
 from qstore.errors import CallFailed, InvalidInput, NoResult, NotFinished, short_repr
 from qstore.tasks.arguments.parameters import Parameters
 from qstore.tasks.binds import check_bind, has_own_transactions, on_bind

@@ -22,7 +22,7 @@ from qstore.calls.origins import Origin
 from qstore.calls.steps import Steps
 from qstore.calls.stored import StoredCall, result_key
 from qstore.calls.stores import CallStores
-from qstore.compat.sqlalchemy import greenlet_spawn
+from qstore.compat.sqlalchemy.greenlets import greenlet_spawn
 from qstore.errors import InvalidInput, short_repr
 from qstore.localkv.keys import check_value
 from qstore.tasks.current import CurrentMessage, message_of

@@ -31,7 +31,7 @@ from qstore.calls.steps.runs import Runs
 from qstore.calls.steps.undos import marker_of
 from qstore.calls.stored import CallId, StoredCall
 from qstore.calls.stores import CallStores, by_queue
-from qstore.compat.sqlalchemy import await_only
+from qstore.compat.sqlalchemy.greenlets import await_only
 from qstore.errors import InvalidInput, QstoreError
 from qstore.localkv.lock_state import lock_keeper
 from qstore.localqueue import ReceivedMessage
