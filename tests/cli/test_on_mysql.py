@@ -128,9 +128,9 @@ def test_the_actions_of_the_dashboard(place):
 
 
 def test_a_dashboard_of_an_async_engine(place):
-    pytest.importorskip("aiomysql", reason="the extra test-all contains it")
+    pytest.importorskip("asyncmy", reason="the extra test-all contains it")
     from sqlalchemy.ext.asyncio import create_async_engine
 
-    with browsing(create_async_engine(mysql.with_driver(make_url(place), "aiomysql"))) as visit:
+    with browsing(create_async_engine(mysql.with_driver(make_url(place), "asyncmy"))) as visit:
         for address in ("", "queue?name=orders&group=ada", "message?queue=mails&id=3", "dead-letters", "keys"):
             visit(address)

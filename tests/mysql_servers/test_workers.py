@@ -64,10 +64,10 @@ def test_a_worker_starts_only_with_read_committed(engine):
 
 
 def test_an_async_worker_starts_only_with_read_committed(engine):
-    pytest.importorskip("aiomysql", reason="the extra test-all contains it")
+    pytest.importorskip("asyncmy", reason="the extra test-all contains it")
 
     async def main():
-        awaited = create_async_engine(mysql.with_driver(engine.url, "aiomysql"))
+        awaited = create_async_engine(mysql.with_driver(engine.url, "asyncmy"))
         await greet.send(awaited)
         with refused("async_sessionmaker"):
             await tasks.worker(async_sessionmaker(awaited)).drain()

@@ -495,10 +495,7 @@ class MySQLServerBackend(Backend):
     driver = "pymysql"
 
     def __init__(self, directory: Path) -> None:
-        pytest.importorskip(
-            {"mysqldb": "MySQLdb", "mariadbconnector": "mariadb"}.get(self.driver, self.driver),
-            reason="the extra test has only PyMySQL",
-        )
+        pytest.importorskip(mysql.COMPILED.get(self.driver, self.driver), reason="the extra test has only PyMySQL")
         super().__init__(directory)
         self._url = mysql.with_driver(mysql.database(self.kv_format), self.driver)
         self._schema_changed = False

@@ -31,10 +31,14 @@ def server() -> URL:
     return with_driver(make_url(GIVEN_URL), "pymysql")
 
 
+COMPILED = {"mariadbconnector": "mariadb", "mysqldb": "MySQLdb"}
+"""The modules of the drivers that have no wheels."""
+
+
 def with_driver(url: URL, driver: str) -> URL:
     """Return a URL with another driver. PyMySQL gets no TLS, which takes it 80 ms for each connection."""
-    if driver == "mariadbconnector":
-        pytest.importorskip("mariadb", reason="no extra contains it, because it needs a compiler")
+    if driver in COMPILED:
+        pytest.importorskip(COMPILED[driver], reason="no extra contains it, because it needs a compiler")
     query = {"ssl_disabled": "true"} if driver == "pymysql" else {}
     return url.set(drivername=f"{url.get_backend_name()}+{driver}", query=query)
 

@@ -1,15 +1,16 @@
-"""The plugin with the options `--db`, `--slow`, `--all`, `--seed` and `--repeat-timing`."""
+"""The plugin with the options `--db`, `--slow`, `--all`, `--product`, `--seed` and `--repeat-timing`."""
 
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.support import mysql, seeds, servers
+from tests.support import covering, mysql, seeds, servers
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -17,7 +18,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     databases = ("sqlite", "postgresql", "mysql")
     add("--db", action="append", choices=databases, help="run only the cases on this database; can be repeated")
     add("--slow", action="store_true", help="also run the slow cases of folders, as of a named file")
-    add("--all", action="store_true", help="also run the slow and the exhaustive cases")
+    add("--all", action="store_true", help="also run exhaustive cases, until each value of each parameter has run")
+    add("--product", action="store_true", help="run all cases, with each combination of parameters")
     add("--seed", type=int, help="add this number to the seeds of the random tests")
     add("--repeat-timing", action="store_true", help="repeat a failed test with the marker `timing` once")
 
@@ -29,11 +31,17 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ[seeds.VARIABLE] = str(config.option.seed)
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-k` and `-m`, so that the runs of parts add up to the whole
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    selected, deselected = [], []
-    named_files = _named_files(config)
+    functions = defaultdict(list)
     for item in items:
-        if _is_selected(item, named_files):
+        functions[item.nodeid.partition("[")[0]].append(item)
+    named_files = _named_files(config)
+    chosen = {case for cases in functions.values() for case in _choose(config, cases, named_files)}
+
+    selected, deselected = [], []
+    for item in items:
+        if item in chosen and _database(_markers(item)) in _databases(config):
             selected.append(item)
         else:
             deselected.append(item)
@@ -70,15 +78,33 @@ def _named_files(config: pytest.Config) -> set[Path]:
     return {Path(os.path.abspath(config.invocation_params.dir / name)) for name in names}
 
 
-def _is_selected(item: pytest.Item, named_files: set[Path]) -> bool:
-    markers = _markers(item)
-    if _database(markers) not in _databases(item.config):
-        return False
-    if item.config.option.all:
-        return True
-    if "exhaustive" in markers or _has_exhaustive_parameters(item):
-        return False
-    return item.config.option.slow or "slow" not in markers or item.path in named_files
+def _choose(config: pytest.Config, cases: list[pytest.Item], named_files: set[Path]) -> list[pytest.Item]:
+    """Return the cases of one function that the options ask for, on all databases.
+
+    Each case that `--slow` leaves out gets the marker `exhaustive`, so that `--all -m exhaustive` runs the rest.
+    """
+    candidates = [case for case in cases if not _is_exhaustive(case)]
+    quick = [case for case in candidates if not case.get_closest_marker("slow")]
+    is_further_asked = config.option.slow or config.option.all or config.option.product
+    if not is_further_asked and cases[0].path not in named_files:
+        return quick
+    in_ci = covering.complete(quick, candidates, covering.inputs)
+    for case in set(cases).difference(in_ci):
+        case.add_marker(pytest.mark.exhaustive)
+    if config.option.product or _names_cases(config):
+        return cases
+    if config.option.all:
+        return covering.complete(in_ci, cases, covering.values)
+    return in_ci
+
+
+def _names_cases(config: pytest.Config) -> bool:
+    """Whether the command line names single cases, as in `test_put[sqlite]`."""
+    return all(argument.endswith("]") for argument in config.args)
+
+
+def _is_exhaustive(item: pytest.Item) -> bool:
+    return item.get_closest_marker("exhaustive") is not None or _has_exhaustive_parameters(item)
 
 
 def _has_exhaustive_parameters(item: pytest.Item) -> bool:
