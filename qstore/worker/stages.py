@@ -98,13 +98,13 @@ class Stages:
             self._runtime.run_handler(delivery.job.call, session.for_handler, context)
             session.commit()  # with the ack, if the handler has used its session
             self._acks.add_if_needed(delivery)
-        except Exception as error:
-            if delivery.state not in HANDLED:
-                session.explain(error)
-            raise
         except Interrupted as interruption:
             if interruption.is_pause:
                 session.refuse_lost_changes()
+            raise
+        except BaseException as error:
+            if delivery.state not in HANDLED:
+                session.fail(error)
             raise
         finally:
             session.close()

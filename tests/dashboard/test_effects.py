@@ -7,7 +7,7 @@ from importlib import import_module
 
 import pytest
 from sqlalchemy import MetaData
-from sqlalchemy.orm import sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
 from tests.support.dashboard_calls import act, counted
@@ -44,6 +44,13 @@ def ship(customer: str) -> None:
 @tasks.task
 def notify() -> None:
     pass
+
+
+@tasks.task
+def remind(session: Session) -> None:
+    notify.send(session)
+    session.commit()
+    raise LookupError("no address")
 
 
 @pytest.fixture
@@ -86,6 +93,17 @@ def test_the_calls_that_the_confirmation_names_are_cancelled_too(engine, order, 
         visit(page.forms[0], "POST")
     work(engine)
     assert states(engine, order) == ["cancelled"] * 3
+
+
+def test_a_retry_asks_first_if_it_repeats_a_stored_commit(engine):
+    call = remind.send(engine)
+    work(engine)
+    with browsing(engine) as visit:
+        page = visit(visit(f"call?ref={call.ref}").forms[0], "POST")
+        assert f"A retry repeats the stored commits of 1 call: {call.ref}." in page.text
+        assert states(engine, [call]) == ["dead"]
+        visit(page.forms[0], "POST")
+    assert states(engine, [call]) == ["queued"]
 
 
 def test_the_affected_calls_are_named_without_their_arguments_if_payloads_are_hidden(engine, order):

@@ -20,7 +20,7 @@ from qstore.calls.polling import Polls
 from qstore.calls.schedules.keys import first_due_keys
 from qstore.tasks.schedules.at_run_time import DueTicks
 from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES, REQUESTS, Database, effects_topic
-from tests.life_cycle.workflow import Definition, Plan, Step, complete, perform
+from tests.life_cycle.workflow import AFTER_COMMIT, Definition, Plan, Step, complete, perform
 
 TICK = 60
 """Seconds between the ticks of a schedule."""
@@ -147,6 +147,12 @@ class Release:
         try:
             await perform(definition, plan, take, seen)
             await work("end")
+            if definition.commits:
+                await _result(session.commit())
+                await _result(self.tasks.localkv(session).increment(AFTER_COMMIT))
+                plan.fail_at("after commit")
+                if plan.writes_again:
+                    await work("again")
             if plan.cancels:
                 await _result(self.tasks.cancel_all(session, arguments={"owner": plan.cancels}))
             return plan.token

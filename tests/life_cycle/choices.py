@@ -16,7 +16,7 @@ from tests.life_cycle.workflow import ERRORS, Definition, Plan, Step
 FEATURES = (
     *("limit", "steps", "expires", "unique", "after", "delay", "queues", "schedule", "failures", "slow tasks"),
     *("cancel", "delete", "pause", "old worker", "workflows", "debounce", "undos", "run-time schedules"),
-    "paused tasks",
+    *("paused tasks", "commits"),
 )
 
 OWNERS, SIGNALS = ("ada", "ada", "bob"), ("paid", "packed")
@@ -70,6 +70,10 @@ class Choices(Random):
             options["limit"] = self.sample([shared, self._limit(None)], self.choice((1, 1, 2)))
         if self.chance(0.5, "schedule"):
             options["every"] = TICK
+        if not steps and self.chance(0.7, "commits"):
+            del options["atomic"]
+            options["max_attempts"] = self.randint(1, 3)
+            return Definition(name, options, has_session=True, commits=True)
         cleans_up = has_steps and self.chance(0.35, "workflows")
         return Definition(name, options, has_session=self.chance(0.6), steps=steps, cleans_up=cleans_up)
 
@@ -144,6 +148,8 @@ class Choices(Random):
         plan = Plan(token, lists={step.name: self._list(call, step, model, code) for step in waits})
         if is_calm:
             return plan
+        if task.commits and self.chance(0.2):
+            return plan._replace(writes_again=True)
         if waits and task.has_session and call.sent_by is None:
             known = [each for each in self._definitions if each.name in code.tasks]
             senders = [step for step in task.steps if step.kind == "run"]

@@ -323,7 +323,7 @@ class Model(Rules):
         call.state, call.attempts, call.listed, call.despite_cancelled = "running", attempt, (), True
         call.has_lost_lease, call.resumes, call.in_line_at = False, False, -math.inf
         self.runs.append(run := Run(call, self.now + LEASE, call.is_cancelling))
-        if not (self.in_test and call.task.options["atomic"]):  # a failure undoes all of such a call
+        if not (self.in_test and call.task.options.get("atomic", True)):  # a failure undoes all of such a call
             call.unique = None
         return run
 
@@ -394,7 +394,10 @@ class Model(Rules):
 
     def _conclude(self, call: Call, plan: Plan, outcome: str, code: Code) -> None:
         call.was_rejected = outcome == "reject"
-        if outcome == "returned":
+        if outcome == "failed after commit":  # its committed write is stored, and the later ones are not
+            self.effects[call.ref, "end"] += 1
+            self._settle(call, "dead")
+        elif outcome == "returned":
             call.result = plan.token
             self.effects[call.ref, "end"] += call.task.has_session
             self._settle(call, "succeeded")

@@ -38,7 +38,7 @@ class Replay:
         """The steps whose functions have returned in this run."""
 
     def outcome(self) -> str:
-        """Return how the run ends: `returned`, `parked`, `step retry`, `cancelled`, or a key of `ERRORS`."""
+        """Return the end: `returned`, `parked`, `step retry`, `cancelled`, `failed after commit`, or an error."""
         call, expected = self._call, dict[str, Any]()
         error: BaseException | None = None
         try:
@@ -52,6 +52,8 @@ class Replay:
         assert self._seen == expected, f"the steps of {call} have given {self._seen}, expected {expected}"
         if error := self._interruption or error:
             return self._fail(error)
+        if self._plan.writes_again or "after commit" in self._plan.errors:
+            return "failed after commit"
         if call.is_cancelling:
             if call.task.has_session:  # its commit is refused
                 return "postpone"

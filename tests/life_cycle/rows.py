@@ -13,7 +13,7 @@ from qstore.explore.rows.reading import Reader
 from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES, effects_topic
 from tests.life_cycle.model import Model
 from tests.life_cycle.records import Call, Record
-from tests.life_cycle.workflow import brief, describe
+from tests.life_cycle.workflow import AFTER_COMMIT, brief, describe
 
 _TIMES = ("started_at", "finished_at")
 
@@ -76,6 +76,8 @@ class Rows:
             assert Counter(map(tuple, connection.execute(select(EFFECTS.c.ref, EFFECTS.c.name)))) == self._model.effects
         entries = effects_topic(self._tasks, self._engine).subscribe(after=0, wait=0)
         assert Counter(entry.value for entry in entries) == self._model.effects
+        committing = [call for call in self._model.having("succeeded") if call.task.commits]
+        assert int(self._tasks.localkv(self._engine).get(AFTER_COMMIT) or 0) == len(committing)
         for call in self._model.having("succeeded"):
             if "keep_result" in call.task.options:
                 assert self._tasks[call.task.name].result(self._engine, call.ref) == call.result

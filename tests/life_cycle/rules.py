@@ -102,7 +102,7 @@ class Rules:
         return bool(call.limits) and self._may_stay_in_line(call, code)
 
     def needs_operator(self, call: Call) -> bool:
-        """Whether a call may never end by itself. `tasks.drain` makes no dead letters, and waits can form a circle."""
+        """Whether a call may never end by itself. `tasks.drain` keeps a rejected call, and waits can form a circle."""
         blockers, found = [call], set[Call]()
         for each in blockers:
             in_group = (it for it in self.others_of_group(each) if it.id < each.id)

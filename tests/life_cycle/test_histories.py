@@ -90,6 +90,13 @@ def test_paused_tasks_agree_with_the_model(play, kind, runner):
     play(kind, range(HISTORIES), LONG, in_test=runner == "tasks.drain", features=("paused tasks", *others))
 
 
+@pytest.mark.parametrize("runner", ["workers", "tasks.drain"])
+@pytest.mark.parametrize("kind", ["sqlite", exhaustive("async sqlite"), POSTGRESQL, MYSQL])
+def test_tasks_that_commit_agree_with_the_model(play, kind, runner):
+    features = "commits", "failures", "queues", "after", "unique", "limit", "cancel", "slow tasks"
+    play(kind, range(HISTORIES), SHORT, in_test=runner == "tasks.drain", features=features)
+
+
 def test_errors_in_workflows_agree_with_the_model(play):
     play("sqlite", range(1, 5), SHORT, features=("workflows", "failures", "limit", "cancel"))
 

@@ -13,6 +13,9 @@ T = TypeVar("T")
 RETRY_DELAY = 30
 """The delay of `Retry`."""
 
+AFTER_COMMIT = "after commit"
+"""The key of a counter."""
+
 ERRORS: dict[str, Callable[[str], Exception]] = {
     "error": OSError,
     "other error": ValueError,
@@ -50,6 +53,8 @@ class Definition:
     steps: Sequence[Step] = ()
     cleans_up: bool = False
     """Whether it has a step in `finally`."""
+    commits: bool = False
+    """Whether it has not chosen `atomic`, commits its write, and then increments `AFTER_COMMIT` in its session."""
 
     @property
     def places(self) -> list[str]:
@@ -57,7 +62,8 @@ class Definition:
         alerts = [f"{step.name} {each}" for step in self.steps if step.on_error == "alert" for each in ("alert", "end")]
         runs = [step.name for step in self.steps if step.kind == "run"]
         undos = [f"undo:{step.name}" for step in self.steps if step.has_undo]
-        return [*runs * 4, *undos * 3, *alerts, *("before cleanup", "cleanup") * self.cleans_up, "end"]
+        cleanups = ["before cleanup", "cleanup"] * self.cleans_up
+        return [*runs * 4, *undos * 3, *alerts, *cleanups, *["after commit"] * 3 * self.commits, "end"]
 
 
 class Plan(NamedTuple):
@@ -65,6 +71,7 @@ class Plan(NamedTuple):
 
     `errors`: keys of `ERRORS`, by their place. `lists`: the refs for each `wait_for`.
     `cancels`: an owner whose calls the task cancels at its end. `children`: the task that a step sends, by its name.
+    `writes_again`: whether a task that commits adds a row after its commit.
     """
 
     token: int
@@ -72,6 +79,7 @@ class Plan(NamedTuple):
     lists: Mapping[str, Sequence[str]] = {}
     cancels: str | None = None
     children: Mapping[str, Definition] = {}
+    writes_again: bool = False
 
     def fail_at(self, place: str) -> None:
         if place in self.errors:

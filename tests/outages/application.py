@@ -59,6 +59,7 @@ def rows_of(*names: str) -> list[str]:
 ENDINGS = {
     "atomic": Ending("succeeded", rows_of("order")),
     "sending": Ending("succeeded", rows_of("order")),
+    "committing": Ending("succeeded", rows_of("order")),
     "stores": Ending("succeeded", rows_of("order"), key=b"x", topic=[PRICE]),
     "workflow": Ending("succeeded", rows_of("flight", "card", "hotel", "end")),
     "defaults": Ending("succeeded", rows_of("flight", "card")),
@@ -231,6 +232,17 @@ class SyncApplication(Application):
             with part("order"):
                 self.write(session, number, "order")
 
+        @self.tasks.task(name="committing")
+        def committing(session: Session, number: int) -> None:
+            """An outage after its commit is no error of its own, which would make the call dead."""
+            with part("order"):
+                self.write(session, number, "order")
+                session.commit()
+            with part("send"):
+                child.send(session)
+            with part("read"):
+                self.read(session, number)
+
         @self.tasks.task(name="stores", retry_on=BankDown)
         def stores(session: Session, number: int) -> None:
             with part("cache"):
@@ -245,7 +257,7 @@ class SyncApplication(Application):
                 self.write(session, number, "order")
 
         self._child = child
-        self.scenarios.update(atomic=atomic, sending=sending, stores=stores)
+        self.scenarios.update(atomic=atomic, sending=sending, committing=committing, stores=stores)
 
     def _define_workflows(self) -> None:
         def undo(number: int) -> None:

@@ -37,6 +37,8 @@ FOR_UNANSWERED_COMMITS = [
 
 FURTHER_CASES = [
     ("atomic", Outage(Kind.FULL_DISK, own_sql_in("worker"))),  # the flush before the commit
+    ("committing", Outage(Kind.FULL_DISK, qstore_in("send"))),
+    ("committing", Outage(Kind.LOST_CONNECTION, own_sql_in("read"))),
     ("stores", Outage(Kind.FULL_DISK, qstore_in("cache"))),
     ("stores", Outage(Kind.READ_ONLY, qstore_in("key"))),
     ("stores", Outage(Kind.CANCELLED, qstore_in("key"))),

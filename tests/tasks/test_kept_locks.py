@@ -132,7 +132,7 @@ def test_the_lock_can_be_in_the_tasks_database(app, caplog):
         for note in "ab":
             with locks.lock("account"):
                 session.add(Note(text=note))
-                session.commit()
+                session.flush()
 
     run(app, deposit, "worker")
     assert app.notes() == ["a", "b"]

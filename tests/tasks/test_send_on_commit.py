@@ -242,7 +242,7 @@ def test_in_an_atomic_task_the_calls_share_the_fate_of_its_rows(each_app: Applic
     app = each_app
     send = app.recorder(queue="orders").send_on_commit
 
-    @app.task(max_attempts=1)
+    @app.task(max_attempts=1, atomic=True)
     def work(session: Session, fails: bool) -> None:
         for value, end in (("committed", session.commit), ("dropped", session.rollback), ("left", session.flush)):
             session.add(Note(text=value))

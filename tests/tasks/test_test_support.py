@@ -95,7 +95,7 @@ def test_drain_works_with_sqlite_in_memory() -> None:
 def test_commit_and_rollback_of_a_task_stay_inside_the_test(each_database: Application, is_joined: bool) -> None:
     app = each_database
 
-    @app.task()
+    @app.task(atomic=True)
     def write(session: Session) -> None:
         session.add(Note(text="undone"))
         session.flush()
@@ -190,7 +190,7 @@ def test_drain_raises_the_first_exception_and_undoes_that_call(each_database: Ap
     @app.task(queue=queue)
     def write(session: Session, text: str) -> None:
         session.add(Note(text=text))
-        session.commit()
+        session.flush()
         if text in broken:
             raise ZeroDivisionError
 
@@ -244,8 +244,8 @@ def test_with_an_async_session_sent_and_drain_are_awaited(each_database: Applica
             await write.send(session, "b")
             with pytest.raises(ZeroDivisionError):
                 await app.tasks.drain(session)
-            assert [each.arguments for each in await app.tasks.sent(session)] == [{"text": "b"}]
-            assert await session.run_sync(notes_in) == ["a"]
+            assert [each.arguments for each in await app.tasks.sent(session)] == [{"value": "b"}]
+            assert await session.run_sync(notes_in) == ["a", "b"]
 
     asyncio.run(test())
     assert (app.calls, app.notes()) == (["a"], [])

@@ -50,6 +50,7 @@ KINDS = (
     "memory",
     "block",
     *OWN_TRANSACTIONS,
+    *["end with commit"] * 3,
 )
 """What the handlers of healthy messages do. Some of them fail at the first attempt."""
 
@@ -88,6 +89,9 @@ def handle(session: Session, lease: Any) -> None:
         session.rollback()
     session.add(Effect(message=id_of(lease)))
     session.flush()
+    if kind == "end with commit":
+        session.commit()
+        time.sleep(random.uniform(0, 0.02))
     if kind in OWN_TRANSACTIONS:
         session.commit()
         time.sleep(random.uniform(0, 0.02))  # so that some workers are killed after the handler's commit
@@ -105,7 +109,12 @@ def handle(session: Session, lease: Any) -> None:
 def work(ready: Ready, *place: Any) -> None:
     """Handle messages of all kinds."""
     limits = {"timeout": 0.7, "max_attempts": MAX_ATTEMPTS, "grace": 0.5}
-    _run(ready, place, handle, handle_async, concurrency=3, history=3600, **limits)
+    _run(ready, place, handle, handle_async, concurrency=3, history=3600, options_for=choose_atomic, **limits)
+
+
+def choose_atomic(lease: Any) -> dict[str, bool]:
+    """A handler that ends with its commit needs no choice."""
+    return {"atomic": True} if lease.event.kind in OWN_TRANSACTIONS else {}
 
 
 def handle_with_real_commits(session: Session, lease: Any) -> None:

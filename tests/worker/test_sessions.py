@@ -152,7 +152,7 @@ def test_listeners_see_each_transaction_of_the_handler(file_shop: Shop) -> None:
         seen.append("end")
 
     file_shop.send("a")
-    assert file_shop.worker(handle).drain() == 1
+    assert file_shop.worker(handle, atomic=True).drain() == 1
     assert seen[:5] == ["begin", "commit", "begin", "commit", "end"]
 
 

@@ -253,7 +253,6 @@ class CallJob(Job):
         if call is not None and call.step_log is not None:
             verdict = call.step_log.ending.verdict
         outcome = verdict.outcome(attempt, error, self.engine)
-        outcome = self._unless_commit_was_undone(outcome, attempt, error)
         delay = min(outcome.delay, self._longest_delay)
         writes = [self._as_write(change) for change in self._changes(outcome, attempt.duration)]
         return outcome._replace(delay=delay, writes=(*outcome.writes, *writes))

@@ -23,7 +23,7 @@ from sqlalchemy.orm import InstanceState, Session, scoped_session
 from qstore.backends.binds import CallerTransaction, write_for
 from qstore.backends.commit_writes import has_pending, write_pending
 from qstore.backends.forgotten_commits import expect_no_commit
-from qstore.calls.ending import STORED_FOR, free_unique_keys
+from qstore.calls.ending import STORED_FOR, end_calls, free_unique_keys
 from qstore.calls.parking import Parked
 from qstore.calls.polling import BATCH, Polls
 from qstore.calls.steps import Steps
@@ -36,6 +36,7 @@ from qstore.errors import InvalidInput, QstoreError
 from qstore.localkv.lock_state import lock_keeper
 from qstore.localqueue import ReceivedMessage
 from qstore.queues.internals import internals
+from qstore.queues.reasons import COMMITS_STORED
 from qstore.queues.records import QueuedMessage
 from qstore.repository.connections import awaiting
 from qstore.tasks.defining.task import Catalog
@@ -48,13 +49,13 @@ from qstore.tasks.testing.savepoints import Savepoints, in_each_app_context, in_
 from qstore.transport import Lease
 from qstore.worker.deciding import Outcome
 from qstore.worker.handler import run_on_loop, using
+from qstore.worker.last_write import WriteAfterCommit, is_own_error, reason_for
 from qstore.worker.message import Received
 from qstore.worker.outcomes import Dropped, describe
 from qstore.worker.policy import RetryPolicy, check_retry_delay
 from qstore.worker.runtime import entered
 from qstore.worker.sessions.kept_locks import KeptLocks, running_loop
 from qstore.worker.settings import Settings
-from qstore.worker.undone_commits import NOT_RETRIED, refuses_retry
 
 LONGEST_CHAIN = 100
 
@@ -281,7 +282,6 @@ def _run(
     with (
         ExitStack() as at_end,
         _recording_failed_step(call),
-        _noting_undone_commit(savepoints, policy, connection.engine),
         savepoints.in_place_of_commits(),
         in_each_app_context(session),
         in_place_of_zope(session, savepoints) as follow_zope,
@@ -291,21 +291,21 @@ def _run(
     ):
         at_end.callback(locks.release)
         free_unique_keys(stores, [stored])
-        if atomic:
-            queue.delete(stored.id)
         savepoints.commit_for_worker()
         manager = nullcontext() if around is None else around(_as_received(entry.message, payload))
         with entered("around", manager, is_async=is_async) as context:
             follow_zope()
-            savepoints.note_task_start()
-            with _keeping_locks(locks if atomic else None):
-                value = _call_task(call, task_session, context, is_async=task_session is not session)
+            if policy.checks_commits:
+                savepoints.watch_commits()
+            with _storing_commits_after_error(call, savepoints, connection.engine):
+                with _keeping_locks(locks if atomic else None):
+                    value = _call_task(call, task_session, context, is_async=task_session is not session)
+                if call.task.keep_result is not None:
+                    call.set_result(value)
+                savepoints.last_write.check_return(session)
             locks.refuse_lost(None)
-            if call.task.keep_result is not None:
-                call.set_result(value)
             savepoints.commit_for_worker()
-            if not atomic:
-                queue.delete(stored.id)
+            queue.delete(stored.id)
             call.succeed(stores, stored_for=STORED_FOR)
             savepoints.commit_for_worker()
     return True
@@ -344,13 +344,22 @@ def _recording_failed_step(call: RunningCall) -> Iterator[None]:
 
 
 @contextmanager
-def _noting_undone_commit(savepoints: Savepoints, policy: RetryPolicy, engine: Engine) -> Iterator[None]:
-    """Add a note to a task's error if a worker would not retry it, because it has undone a commit."""
+def _storing_commits_after_error(call: RunningCall, savepoints: Savepoints, engine: Engine) -> Iterator[None]:
+    """If a task fails after its held commit, keep that commit, and make the call dead, as a worker does."""
     try:
         yield
-    except Exception as error:
-        if savepoints.has_committed_write and refuses_retry(error, policy, engine):
-            error.add_note(NOT_RETRIED)
+    except BaseException as error:
+        if not (savepoints.last_write.is_committed and is_own_error(error, engine)):
+            raise
+        stored = call.stored
+        reason = reason_for(error, COMMITS_STORED)
+        savepoints.keep_commits()
+        internals(call.stores.queue(stored.queue)).bury(stored.id, stored.attempts, reason)
+        end_calls(call.stores, [stored], "dead")
+        savepoints.commit_for_worker()
+        if isinstance(error, WriteAfterCommit):  # a test expects an Exception
+            raise QstoreError(reason) from error
+        error.add_note(COMMITS_STORED)
         raise
 
 

@@ -215,10 +215,11 @@ def test_the_changes_of_a_task_send_calls_at_each_real_commit(watched, run, atom
     assert watched.calls == (["paid"] if atomic else ["new", "paid"])
 
 
-def test_a_failed_task_sends_nothing(watched):
+@pytest.mark.parametrize(("options", "calls"), [({"atomic": True}, 0), ({}, 1)])
+def test_a_failed_task_sends_only_the_calls_of_a_commit_that_is_stored(watched, options, calls):
     record_states(watched)
 
-    @watched.task(max_attempts=1)
+    @watched.task(max_attempts=1, **options)
     def fail(session: Session) -> None:
         session.add(Order(id=1))
         session.commit()
@@ -226,7 +227,8 @@ def test_a_failed_task_sends_nothing(watched):
 
     fail.send(watched.engine)
     watched.drain()
-    assert (watched.calls, len(watched.reasons())) == ([], 1)
+    assert len(watched.calls) == calls
+    assert len(watched.reasons()) == 1
 
 
 def test_each_step_is_a_commit(watched, run):
