@@ -11,7 +11,7 @@ import random
 import socket
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator
 from contextvars import ContextVar, copy_context
 from secrets import token_hex
 from typing import Any, Protocol, TypeVar
@@ -41,6 +41,7 @@ LONGEST_WAIT_FOR_TURN = 5.0
 For example, a subclass of the repository can put the tenant into each key.
 """
 
+R = TypeVar("R")
 Turn = TypeVar("Turn", threading.Lock, asyncio.Lock)
 
 _polling_turns: WeakValueDictionary[object, Any] = WeakValueDictionary()
@@ -55,17 +56,18 @@ class LockKeeper(Protocol):
     def has_kept_locks(self) -> bool:
         """Whether the release of any lock was put off."""
 
-    def note_acquire(self, name: str) -> None:
-        """Note that a new wait for a lock can begin."""
+    @property
+    def longest_wait(self) -> float:
+        """Seconds for which the task waits for a lock without `wait=`. Its owner may be waiting for the task."""
+
+    def timeout_error(self, name: str, seconds: float) -> LockTimeout:
+        """Return the error for a lock that was not free within `longest_wait`."""
 
     def note_taken(self, hold: Hold) -> None:
         """Begin to watch for changes under a lock."""
 
     def take_again(self, owner: bytes) -> Hold | None:
         """Return the kept lock whose key has this value, if the caller may have it."""
-
-    def note_blocked(self, localkv: Any, name: str, owner: bytes) -> None:
-        """Note that a lock is not free. Raises StoreBusy if the wait can be a deadlock."""
 
     def keep(self, hold: Hold, end: Callable[[], Any]) -> bool:
         """At the release of a lock, return whether the keeper will call `end` later."""
@@ -106,8 +108,8 @@ class Hold:
         self.keeper: LockKeeper | None = None
         """The keeper of the atomic task that has taken the lock."""
         self._is_unneeded: Callable[[], bool] = lambda: False
-        self.released = threading.Event()
-        """Ends the thread that renews a sync lock."""
+        self._stop_renewals: Callable[[Hold], object] | None = None
+        self._retry_at = 0.0
         self.renewals: asyncio.Task[None] | None = None
         """The task that renews an async lock."""
 
@@ -116,8 +118,28 @@ class Hold:
         """Whether the key cannot have expired yet."""
         return time.monotonic() < self._valid_until
 
-    def as_owner(self, write: Callable[[], bool]) -> bool:
-        """Run a write that returns whether the key has the token, with the owner's context variables.
+    @property
+    def renewal(self) -> tuple[str, bytes, float]:
+        """The key, its value and its `ttl`."""
+        return LOCK_PREFIX + self.name, self.value, self._ttl
+
+    @property
+    def renewal_group(self) -> Hashable:
+        """Equal for the locks of a repository whose owners have the same context variables.
+
+        After an error, a lock is renewed alone, so that one blocked key cannot make the other locks expire.
+        """
+        if self._error is not None:
+            return self
+        return id(self.localkv), frozenset((variable, id(value)) for variable, value in self._context.items())
+
+    @property
+    def is_nearly_due(self) -> bool:
+        """Whether the lock is renewed now if another lock is."""
+        return self.until_renewal() <= (self._ttl / 6 if self._error is None else 0)
+
+    def as_owner(self, write: Callable[[], R]) -> R:
+        """Run a write whose result is true if it has found a token, with the owner's context variables.
 
         A pool's listener can take the tenant from them. But a lock can outlast its request, whose variables then make
         a listener fail. In that case, the write is repeated without them.
@@ -127,10 +149,10 @@ class Hold:
         except (QstoreError, DBAPIError):
             raise
         except Exception:
-            has_token = write()
-            if not has_token:  # this can be another tenant's table
+            found = write()
+            if not found:  # this can be another tenant's table
                 raise
-            return True
+            return found
 
     async def as_async_owner(self, write: Callable[[], Coroutine[Any, Any, bool]]) -> bool:
         """As `as_owner`, for an async write."""
@@ -147,7 +169,7 @@ class Hold:
     def until_renewal(self) -> float:
         """Return the seconds until a third of the `ttl` has passed, or until a failed renewal is repeated."""
         if self._error is not None:
-            return min(self._ttl / 10, 1)
+            return max(self._retry_at - time.monotonic(), 0)
         return max(self._valid_until - self._ttl * 2 / 3 - time.monotonic(), 0)
 
     def note_taken(self, sent_at: float) -> None:
@@ -178,6 +200,16 @@ class Hold:
     def note_failed_renewal(self, error: Exception) -> None:
         """Keep an error as the cause of a later loss."""
         self._error = error
+        self._retry_at = time.monotonic() + min(self._ttl / 10, 1)
+
+    def on_release(self, stop_renewals: Callable[[Hold], object]) -> None:
+        """Note the function that takes a sync lock from the thread that renews it."""
+        self._stop_renewals = stop_renewals
+
+    def note_released(self) -> None:
+        """End the renewals of a sync lock."""
+        if self._stop_renewals is not None:
+            self._stop_renewals(self)
 
     def note_failed_release(self, error: Exception) -> None:
         """Log that the key stays until it expires."""
@@ -229,18 +261,25 @@ class BaseLock:
     def _new_hold(self) -> Hold:
         return Hold(self._name, self._ttl, self._kv)
 
-    def _keeper_for_acquire(self) -> LockKeeper | None:
-        """Return the keeper of the caller's atomic task, if there is one, and tell it that a wait can begin."""
-        keeper = current_keeper() if self._protects_rows else None
-        if keeper is not None:
-            keeper.note_acquire(self._name)
-        return keeper
+    def _keeper(self) -> LockKeeper | None:
+        """Return the keeper of the caller's atomic task, if there is one."""
+        return current_keeper() if self._protects_rows else None
+
+    def _longest_wait(self, keeper: LockKeeper | None) -> float:
+        """Return the seconds to wait for the lock. Without `wait`, only a task with kept locks has a limit."""
+        if self._wait == math.inf and keeper is not None:
+            return keeper.longest_wait
+        return self._wait
+
+    def _refuse_to_give_up(self, keeper: LockKeeper | None, waited: float) -> None:
+        """Raise LockTimeout if the caller has passed no `wait`, and so does not check the result of `acquire`."""
+        if self._wait == math.inf and keeper is not None:
+            raise keeper.timeout_error(self._name, waited)
 
     def _take_again(self, keeper: LockKeeper, owner: bytes) -> bool:
         """Take a lock whose key has the value `owner`, if the caller's own task keeps it."""
         hold = keeper.take_again(owner)
         if hold is None:
-            keeper.note_blocked(self._kv, self._name, owner)
             return False
         self._holds[os.getpid()] = hold
         return True

@@ -23,24 +23,18 @@ class Lock(BaseLock):
     """
 
     def acquire(self) -> bool:
-        """Take the lock, and renew it until `release`. Returns False if it was not free within `wait`."""
-        deadline = time.monotonic() + self._wait
-        keeper = self._keeper_for_acquire()
-        is_taken = self._take_if_free(keeper)
-        if is_taken or not self._wait:
-            return is_taken
-        turn = self._polling_turn(threading.Lock(), self._read_schema())
-        for timeout in waits_for_turn(deadline):
-            has_turn = turn.acquire(timeout=timeout)
-            if has_turn:
-                try:
-                    return self._poll(deadline, keeper)
-                finally:
-                    turn.release()
-            is_taken = self._take_if_free(keeper)
-            if is_taken:
-                return True
-        return False
+        """Take the lock, and renew it until `release`. Returns False if it was not free within `wait`.
+
+        Raises:
+            LockTimeout: The caller is an atomic task that keeps other locks, has passed no `wait`, and has waited for
+                30 seconds, or for 3 seconds with SQLite's write lock.
+        """
+        keeper = self._keeper()
+        seconds = self._longest_wait(keeper)
+        is_taken = self._take_within(seconds, keeper)
+        if not is_taken:
+            self._refuse_to_give_up(keeper, seconds)
+        return is_taken
 
     def release(self) -> None:
         """End the lock. If the database cannot be written, this logs a warning, and the lock expires.
@@ -74,6 +68,24 @@ class Lock(BaseLock):
                 raise
             log.warning("%s", lost)
 
+    def _take_within(self, seconds: float, keeper: LockKeeper | None) -> bool:
+        deadline = time.monotonic() + seconds
+        is_taken = self._take_if_free(keeper)
+        if is_taken or not seconds:
+            return is_taken
+        turn = self._polling_turn(threading.Lock(), self._read_schema())
+        for timeout in waits_for_turn(deadline):
+            has_turn = turn.acquire(timeout=timeout)
+            if has_turn:
+                try:
+                    return self._poll(deadline, keeper)
+                finally:
+                    turn.release()
+            is_taken = self._take_if_free(keeper)
+            if is_taken:
+                return True
+        return False
+
     def _poll(self, deadline: float, keeper: LockKeeper | None) -> bool:
         for pause in polling_pauses(deadline):
             time.sleep(pause)
@@ -104,7 +116,7 @@ class Lock(BaseLock):
                 self._end(hold)
                 return False
             hold.show_to(keeper)
-            renewal_threads().start(hold, self._renew)
+            renewal_threads().add(hold)
         except QstoreError:  # nothing was written
             self._end_reservation(hold)
             raise
@@ -113,26 +125,13 @@ class Lock(BaseLock):
             raise
         return True
 
-    def _renew(self, hold: Hold) -> None:
-        while not hold.released.wait(hold.until_renewal()) and hold.is_valid:
-            try:
-                hold.connections.run(partial(self._renew_key, hold))
-            except Exception as error:  # noqa: BLE001  it becomes the cause of LockLost
-                hold.note_failed_renewal(error)
-
-    def _renew_key(self, hold: Hold, kv: Any) -> None:
-        sent_at = time.monotonic()
-        has_token = hold.as_owner(partial(kv._renew, self._key, hold.value, self._ttl))
-        hold.note_renewal(sent_at, has_token=has_token)
-
     def _delete_key(self, hold: Hold, kv: Any) -> bool:
         return hold.as_owner(partial(kv.delete, self._key, if_value=hold.value))
 
     def _end(self, hold: Hold) -> bool:
         """Delete the key if it has the token. Returns whether the lock was held until now."""
         was_valid = hold.is_valid
-        renewal_threads().cancel(hold)
-        hold.released.set()
+        hold.note_released()
         self._end_reservation(hold)
         try:
             had_token = hold.connections.run(partial(self._delete_key, hold), is_last=True)
@@ -147,23 +146,12 @@ class AsyncLock(BaseLock):
 
     async def acquire(self) -> bool:
         """As `Lock.acquire`. A cancelled call leaves no lock that is renewed."""
-        deadline = time.monotonic() + self._wait
-        keeper = self._keeper_for_acquire()
-        is_taken = await self._take_if_free(keeper)
-        if is_taken or not self._wait:
-            return is_taken
-        turn = self._polling_turn(asyncio.Lock(), await self._read_schema(), asyncio.get_running_loop())
-        for timeout in waits_for_turn(deadline):
-            has_turn = await _acquire_within(turn, timeout)
-            if has_turn:
-                try:
-                    return await self._poll(deadline, keeper)
-                finally:
-                    turn.release()
-            is_taken = await self._take_if_free(keeper)
-            if is_taken:
-                return True
-        return False
+        keeper = self._keeper()
+        seconds = self._longest_wait(keeper)
+        is_taken = await self._take_within(seconds, keeper)
+        if not is_taken:
+            self._refuse_to_give_up(keeper, seconds)
+        return is_taken
 
     async def release(self) -> None:
         """As `Lock.release`. A cancelled call still ends the lock."""
@@ -194,6 +182,24 @@ class AsyncLock(BaseLock):
             if kind is None:
                 raise
             log.warning("%s", lost)
+
+    async def _take_within(self, seconds: float, keeper: LockKeeper | None) -> bool:
+        deadline = time.monotonic() + seconds
+        is_taken = await self._take_if_free(keeper)
+        if is_taken or not seconds:
+            return is_taken
+        turn = self._polling_turn(asyncio.Lock(), await self._read_schema(), asyncio.get_running_loop())
+        for timeout in waits_for_turn(deadline):
+            has_turn = await _acquire_within(turn, timeout)
+            if has_turn:
+                try:
+                    return await self._poll(deadline, keeper)
+                finally:
+                    turn.release()
+            is_taken = await self._take_if_free(keeper)
+            if is_taken:
+                return True
+        return False
 
     async def _poll(self, deadline: float, keeper: LockKeeper | None) -> bool:
         for pause in polling_pauses(deadline):
@@ -246,7 +252,7 @@ class AsyncLock(BaseLock):
 
     async def _renew_key(self, hold: Hold, kv: Any) -> None:
         sent_at = time.monotonic()
-        has_token = await finish_if_cancelled(kv._renew(self._key, hold.value, self._ttl))
+        has_token = await finish_if_cancelled(kv._renew(*hold.renewal))
         hold.note_renewal(sent_at, has_token=has_token)
 
     async def _delete_key(self, hold: Hold, kv: Any) -> bool:
@@ -254,7 +260,6 @@ class AsyncLock(BaseLock):
 
     async def _end(self, hold: Hold) -> bool:
         was_valid = hold.is_valid
-        hold.released.set()
         self._end_reservation(hold)
         if hold.renewals is not None:
             hold.renewals.cancel()

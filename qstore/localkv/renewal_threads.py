@@ -1,62 +1,71 @@
-"""Starts the threads that renew sync locks. Most locks end before their first renewal, and never get a thread."""
+"""Renews sync locks: one thread for all locks on an engine, however many they are."""
 
 from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable
-from functools import cache
+import time
+from collections import defaultdict
+from collections.abc import Hashable, Iterator
+from functools import cache, partial
+from typing import Any
 
+from sqlalchemy import Engine
+
+from qstore.compat.sqlalchemy.pools import original_engine
 from qstore.localkv.lock_state import Hold
+from qstore.repository.connections import engine_behind
 
-DELAY = 0.5
-"""The longest time in seconds for which a held lock has no thread."""
+LONGEST_SLEEP = 0.5
+"""Seconds after which a thread looks for new locks, and ends if it has none. Most locks end before that."""
 
-Renew = Callable[[Hold], None]
+BATCH = 200
+"""The most locks that one transaction renews."""
+
+
+class _Renewer:
+    """The locks of one thread."""
+
+    def __init__(self) -> None:
+        self.holds: set[Hold] = set()
+        self.has_urgent_lock = threading.Event()
 
 
 class RenewalThreads:
-    """The locks of a process that have no thread yet. One timer starts the threads of all that are still held."""
+    """The threads of a process."""
 
     def __init__(self) -> None:
-        self._delayed: dict[Hold, Renew] = {}
-        self._timer_has_fired: threading.Event | None = None
+        self._mutex = threading.Lock()
+        self._renewers: dict[Engine, _Renewer] = {}
 
-    def start(self, hold: Hold, renew: Renew) -> None:
-        """Run `renew` in a thread of its own, well before the first renewal is due."""
-        if hold.until_renewal() < 2 * DELAY:
-            _start_thread(hold, renew)
-            return
-        self._delayed[hold] = renew
-        if self._timer_has_fired is None or self._timer_has_fired.is_set():
-            self._start_timer()
+    def add(self, hold: Hold) -> None:
+        """Renew a lock for as long as it is valid."""
+        engine = original_engine(engine_behind(hold.localkv))
+        with self._mutex:
+            renewer = self._renewers.get(engine)
+            if renewer is None:
+                renewer = _Renewer()
+                threading.Thread(target=self._run, args=(engine, renewer), name="qstore locks", daemon=True).start()
+                self._renewers[engine] = renewer
+            renewer.holds.add(hold)
+        hold.on_release(renewer.holds.discard)
+        if hold.until_renewal() < LONGEST_SLEEP:
+            renewer.has_urgent_lock.set()
 
-    def cancel(self, hold: Hold) -> None:
-        """Start no thread for a lock that has ended."""
-        self._delayed.pop(hold, None)
-
-    def _start_timer(self) -> None:
-        has_fired = threading.Event()
-        timer = threading.Timer(DELAY, self._start_delayed, [has_fired])
-        timer.name = "qstore lock timer"
-        timer.daemon = True
-        timer.start()
-        self._timer_has_fired = has_fired
-
-    def _start_delayed(self, has_fired: threading.Event) -> None:
-        has_fired.set()  # first, so that a lock which the loop misses starts a new timer
-        for hold in self._delayed.copy():
-            renew = self._delayed.pop(hold, None)
-            if renew is None:
-                continue
-            try:
-                _start_thread(hold, renew)
-            except RuntimeError as error:  # the process has too many threads. This becomes the cause of LockLost
-                hold.note_failed_renewal(error)
+    def _run(self, engine: Engine, renewer: _Renewer) -> None:
+        seconds = LONGEST_SLEEP
+        while True:
+            renewer.has_urgent_lock.wait(seconds)
+            renewer.has_urgent_lock.clear()
+            with self._mutex:
+                if not renewer.holds:
+                    del self._renewers[engine]
+                    return
+            seconds = _renew_due(renewer.holds)
 
 
 def renewal_threads() -> RenewalThreads:
-    """Return the object of this process. A forked child has neither the timer nor the locks of its parent."""
+    """Return the object of this process. A forked child has neither the threads nor the locks of its parent."""
     return _of_process(os.getpid())
 
 
@@ -65,5 +74,40 @@ def _of_process(_pid: int) -> RenewalThreads:
     return RenewalThreads()
 
 
-def _start_thread(hold: Hold, renew: Renew) -> None:
-    threading.Thread(target=renew, args=(hold,), name="qstore lock", daemon=True).start()
+def _renew_due(holds: set[Hold]) -> float:
+    """Renew the locks that are due, and forget the lost ones. Returns the seconds until the next look."""
+    valid = []
+    for hold in holds.copy():
+        if hold.is_valid:
+            valid.append(hold)
+        else:
+            holds.discard(hold)
+    if any(hold.until_renewal() == 0 for hold in valid):
+        for batch in _batches([hold for hold in valid if hold.is_nearly_due]):
+            _renew(batch)
+    return min([LONGEST_SLEEP, *(hold.until_renewal() for hold in valid if hold.is_valid)])
+
+
+def _batches(holds: list[Hold]) -> Iterator[list[Hold]]:
+    """Yield the locks that can share a transaction, the most urgent first."""
+    groups: defaultdict[Hashable, list[Hold]] = defaultdict(list)
+    for hold in sorted(holds, key=Hold.until_renewal):
+        groups[hold.renewal_group].append(hold)
+    for group in groups.values():
+        for start in range(0, len(group), BATCH):
+            yield group[start : start + BATCH]
+
+
+def _renew(batch: list[Hold]) -> None:
+    try:
+        batch[0].connections.run(partial(_renew_keys, batch))
+    except Exception as error:  # noqa: BLE001  it becomes the cause of LockLost
+        for hold in batch:
+            hold.note_failed_renewal(error)
+
+
+def _renew_keys(batch: list[Hold], localkv: Any) -> None:
+    sent_at = time.monotonic()
+    renewed = batch[0].as_owner(partial(localkv._renew_many, [hold.renewal for hold in batch]))
+    for hold in batch:
+        hold.note_renewal(sent_at, has_token=hold.value in renewed)

@@ -73,7 +73,7 @@ def use_features(engine: Engine, threads: list[str]) -> Iterator[str]:
     yield "a repository"
 
     with kv.lock("report", ttl=3600):
-        wait_until(lambda: "qstore lock" in threads)
+        wait_until(lambda: "qstore locks" in threads)
     yield "a lock"
 
     topic = kv.topic("news", str)

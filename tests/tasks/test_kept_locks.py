@@ -37,8 +37,8 @@ def locks(tmp_path):
 
 @pytest.fixture
 def short_patience(monkeypatch):
-    monkeypatch.setattr(kept_locks, "PATIENCE", 0.6)
-    monkeypatch.setattr(kept_locks, "HEAD_START", 0.5)
+    monkeypatch.setattr(kept_locks, "LONGEST_WAIT", 0.4)
+    monkeypatch.setattr(kept_locks, "LONGEST_WAIT_WITH_WRITE_LOCK", 0.2)
 
 
 def is_taken(locks, name="account"):
@@ -198,8 +198,10 @@ def test_two_tasks_that_take_two_locks_in_opposite_orders_both_succeed(app, lock
     with app.sessions.begin() as session:
         session.add(Note(text="shared"))
 
-    @app.task()
+    @app.task(retry_delay=0)
     def transfer(session: Session, names: str) -> None:
+        if names == "ba" and message().attempt > 1:  # in place of the random part of a backoff
+            wait_until(lambda: "ab: b" in app.notes())
         for name in names:
             with locks.lock(name):
                 if names not in app.calls:
@@ -224,8 +226,10 @@ def test_two_async_tasks_that_take_two_locks_in_opposite_orders_both_succeed(app
     app.is_async = True
     both_have_a_lock = asyncio.Barrier(2)
 
-    @app.tasks.task
+    @app.tasks.task(retry_delay=0)
     async def transfer(session: AsyncSession, names: str) -> None:
+        if names == "ba" and message().attempt > 1:
+            await asyncio.to_thread(wait_until, lambda: "ab: b" in app.notes())
         async with AsyncLocalKvRepository.open(tmp_path / "locks.sqlite") as own:
             for name in names:
                 async with own.lock(name):
@@ -236,7 +240,9 @@ def test_two_async_tasks_that_take_two_locks_in_opposite_orders_both_succeed(app
 
     transfer.send_many(app.engine, [{"names": "ab"}, {"names": "ba"}])
 
-    assert app.drain(concurrency=2) == 2
+    app.drain(concurrency=2)
+
+    assert sorted(app.notes()) == ["ab: a", "ab: b", "ba: a", "ba: b"]
     assert not is_taken(locks, "a")
     assert not is_taken(locks, "b")
 

@@ -20,6 +20,7 @@ from sqlalchemy import Engine
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session, scoped_session
 
+from qstore.backends.backend import backend_of
 from qstore.backends.binds import CallerTransaction, write_for
 from qstore.backends.commit_writes import has_pending, write_pending
 from qstore.backends.forgotten_commits import expect_no_commit
@@ -278,7 +279,9 @@ def _run(
     savepoints = Savepoints(session, connection, atomic=atomic, has_watches=tasks.has_watches)
     call.commit_in_test = savepoints.commit_for_worker
     call.replays_in_test = replay
-    locks = KeptLocks(session, lambda: [connection], attempt, running_loop())
+    locks = KeptLocks(
+        session, lambda: [connection], lambda: backend_of(connection).has_write_lock, attempt, running_loop()
+    )
     with (
         ExitStack() as at_end,
         _recording_failed_step(call),
