@@ -25,8 +25,6 @@ pytestmark = pytest.mark.slow
 CALLS_IN_EACH_STATE = 2
 IN_CI = {
     ("postgresql", "signal", "sync", "commit"),
-    ("postgresql", "ack", "sync", "rollback"),
-    ("postgresql", "localkv", "async", "commit"),
     ("mysql", "cancel", "sync", "commit"),
 }
 CASES = cases(WRITES, in_ci=IN_CI, rolled_back_on_mysql=["cancel", "ack"])

@@ -18,15 +18,8 @@ from tests.setups.tour import FEATURES
 
 SETUPS = [*databases.SETUPS, *sessions.SETUPS]
 
-IN_CI = (
-    databases.SchemaTranslateMap,
-    databases.Asyncpg,
-    databases.Serializable,
-    databases.PgBouncer,
-    databases.PyMySQL,
-    databases.Asyncmy,
-    sessions.Scoped,
-)
+IN_CI = (sessions.Scoped, databases.Asyncpg, databases.PyMySQL)
+"""One tour for each database. That with aiosqlite is quick."""
 
 
 def marks_of(setup, database):

@@ -672,7 +672,7 @@ BACKENDS: dict[str, type[Backend]] = {
 QUICK = ("opened", "postgres", "mysql")
 """The back ends of a plain `pytest`."""
 IN_CI = (*QUICK, "async session", "asyncpg session", "mysql session")
-"""The back ends on which CI runs the whole contract. The others have the tests that use `every_backend`."""
+"""The back ends among which `--slow` chooses. For the others, it has only the tests that use `every_backend`."""
 
 CHOSEN = tuple(BACKENDS)
 ON_FILES = tuple(kind for kind in CHOSEN if BACKENDS[kind].one_writer)

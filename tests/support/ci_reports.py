@@ -1,8 +1,12 @@
-"""Checks that each test function has passed in one of CI's reports: `python -m tests.support.ci_reports DIRECTORY`."""
+"""Checks that each test function has passed in one of CI's reports: `python -m tests.support.ci_reports DIRECTORY`.
+
+With `--guarantees`, it checks only the functions that `docs/guarantees.md` names.
+"""
 
 import ast
+import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
@@ -20,6 +24,13 @@ def defined(tests: Path) -> Iterator[str]:
                 yield f"{module}::{node.name}"
 
 
+def of_guarantees() -> Iterator[str]:
+    page = (TESTS.parent / "docs" / "guarantees.md").read_text(encoding="utf-8")
+    for file, names in re.findall(r"`([\w/]+)\.py`<!--([\w,]+)-->", page):
+        for name in names.split(","):
+            yield f"tests.{file.replace('/', '.')}::{name}"
+
+
 def passed(reports: Path) -> Iterator[str]:
     for report in reports.glob("*.xml"):
         for case in ET.parse(report).iter("testcase"):
@@ -28,9 +39,9 @@ def passed(reports: Path) -> Iterator[str]:
                 yield f"{case.get('classname')}::{function}"
 
 
-def check(tests: Path, reports: Path) -> int:
+def check(expected: Iterable[str], reports: Path) -> int:
     """Print the functions without a passed case, and return the exit code."""
-    functions = set(defined(tests))
+    functions = set(expected)
     missing = functions.difference(passed(reports))
     for function in sorted(missing):
         print(f"No case has passed: {function}")
@@ -39,4 +50,5 @@ def check(tests: Path, reports: Path) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(check(TESTS, Path(sys.argv[1])))
+    expected = of_guarantees() if sys.argv[2:] == ["--guarantees"] else defined(TESTS)
+    sys.exit(check(expected, Path(sys.argv[1])))

@@ -12,13 +12,16 @@ import pytest
 
 from tests.support import covering, mysql, seeds, servers
 
+_LISTED = (Path(__file__).parents[1] / "dear.txt").read_text(encoding="utf-8").splitlines()
+DEAR = {line for line in _LISTED if not line.startswith("#")}
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     add = parser.getgroup("qstore").addoption
     databases = ("sqlite", "postgresql", "mysql")
     add("--db", action="append", choices=databases, help="run only the cases on this database; can be repeated")
-    add("--slow", action="store_true", help="also run the slow cases of folders, as of a named file")
-    add("--all", action="store_true", help="also run exhaustive cases, until each value of each parameter has run")
+    add("--slow", action="store_true", help="also run slow cases: each input and each database of a test")
+    add("--all", action="store_true", help="also run the dear tests, and each value of each parameter")
     add("--product", action="store_true", help="run all cases, with each combination of parameters")
     add("--seed", type=int, help="add this number to the seeds of the random tests")
     add("--repeat-timing", action="store_true", help="repeat a failed test with the marker `timing` once")
@@ -85,17 +88,25 @@ def _choose(config: pytest.Config, cases: list[pytest.Item], named_files: set[Pa
     """
     candidates = [case for case in cases if not _is_exhaustive(case)]
     quick = [case for case in candidates if not case.get_closest_marker("slow")]
-    is_further_asked = config.option.slow or config.option.all or config.option.product
-    if not is_further_asked and cases[0].path not in named_files:
+    is_named = cases[0].path in named_files
+    if not (is_named or config.option.slow or config.option.all or config.option.product):
         return quick
-    in_ci = covering.complete(quick, candidates, covering.inputs)
+    with_each_input = covering.complete(quick, candidates, covering.inputs)
+    in_ci = quick if _is_dear(cases[0]) else with_each_input
     for case in set(cases).difference(in_ci):
         case.add_marker(pytest.mark.exhaustive)
     if config.option.product or _names_cases(config):
         return cases
     if config.option.all:
-        return covering.complete(in_ci, cases, covering.values)
-    return in_ci
+        return covering.complete(with_each_input, cases, covering.values)
+    return with_each_input if is_named else in_ci
+
+
+def _is_dear(item: pytest.Item) -> bool:
+    """Whether `dear.txt` lists the function of a case, its file or its folder."""
+    function = item.nodeid.partition("[")[0].removeprefix("tests/")
+    file = function.partition("::")[0]
+    return not DEAR.isdisjoint([function, file, file.partition("/")[0]])
 
 
 def _names_cases(config: pytest.Config) -> bool:

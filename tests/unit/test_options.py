@@ -1,8 +1,11 @@
 """The options that select tests, and the check of CI's reports."""
 
+from xml.etree import ElementTree as ET
+
 import pytest
 
 from tests.support import ci_reports
+from tests.support import options as plugin
 from tests.support.programs import run
 
 pytestmark = pytest.mark.slow
@@ -63,7 +66,43 @@ def test_the_options_select_by_markers_and_the_report_names_the_rest(tmp_path, c
 
     passed = {name.removeprefix("suite.test_all::test_") for name in ci_reports.passed(tmp_path)}
     assert passed == set(expected.split()), done
-    assert ci_reports.check(suite, tmp_path) == 1
+    assert ci_reports.check(ci_reports.defined(suite), tmp_path) == 1
     printed = capsys.readouterr().out
     assert "No case has passed: suite.test_all::test_skipped" in printed
     assert f"{len(passed)} of 11 test functions" in printed
+
+
+COMBINATIONS = """
+from pytest import fixture, mark, param
+
+@fixture(params=["file", "async file", param("server", marks=mark.postgresql)])
+def backend(request): pass
+
+@mark.slow
+@mark.parametrize("size", [1, 2])
+def test_put(backend, size): pass
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "count"), [("--slow", 2), ("--all", 3), ("--all -m exhaustive", 1), ("--product", 6)]
+)
+def test_the_options_choose_among_the_combinations_of_parameters(tmp_path, options, count):
+    (tmp_path / "test_all.py").write_text(COMBINATIONS)
+    arguments = "-p", "tests.support.options", "--junitxml=report.xml", *options.split()
+    run("-m", "pytest", *arguments, cwd=tmp_path, warnings_as="default")
+
+    cases = [case.attrib["name"] for case in ET.parse(tmp_path / "report.xml").iter("testcase")]
+    assert len(cases) == count
+    if "exhaustive" not in options:
+        for value in ("file", "server", "1", "2"):
+            assert any(value in case for case in cases), value
+
+
+def test_each_dear_test_exists():
+    functions = set(ci_reports.defined(ci_reports.TESTS))
+    for listed in plugin.DEAR:
+        path, _, name = listed.partition("::")
+        assert (ci_reports.TESTS / path).exists(), listed
+        module = path.removesuffix(".py").replace("/", ".")
+        assert not name or f"tests.{module}::{name}" in functions, listed
