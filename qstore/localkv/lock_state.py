@@ -35,6 +35,9 @@ LONGEST_NAME = LONGEST_KEY - len(LOCK_PREFIX)
 FIRST_PAUSE = 0.002
 LONGEST_PAUSE = 0.2
 
+TIMER_RESOLUTION = 0.025
+"""Seconds by which a sleep can end early, with some margin. The clock of Windows has steps of 16 ms."""
+
 LONGEST_WAIT_FOR_TURN = 5.0
 """A waiter makes an attempt of its own this often, because the waiter that polls can be stuck or see another key.
 
@@ -134,9 +137,14 @@ class Hold:
         return id(self.localkv), frozenset((variable, id(value)) for variable, value in self._context.items())
 
     @property
-    def is_nearly_due(self) -> bool:
-        """Whether the lock is renewed now if another lock is."""
-        return self.until_renewal() <= (self._ttl / 6 if self._error is None else 0)
+    def is_due(self) -> bool:
+        """Whether the lock must be renewed now."""
+        return self.until_renewal() < TIMER_RESOLUTION
+
+    @property
+    def can_be_renewed_early(self) -> bool:
+        """Whether the lock is renewed now if another lock is due."""
+        return self._error is None and self.until_renewal() < self._ttl / 6
 
     def as_owner(self, write: Callable[[], R]) -> R:
         """Run a write whose result is true if it has found a token, with the owner's context variables.

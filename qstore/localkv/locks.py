@@ -126,7 +126,7 @@ class Lock(BaseLock):
         return True
 
     def _delete_key(self, hold: Hold, kv: Any) -> bool:
-        return hold.as_owner(partial(kv.delete, self._key, if_value=hold.value))
+        return bool(hold.as_owner(partial(kv.delete, self._key, if_value=hold.value)))
 
     def _end(self, hold: Hold) -> bool:
         """Delete the key if it has the token. Returns whether the lock was held until now."""

@@ -82,8 +82,8 @@ def _renew_due(holds: set[Hold]) -> float:
             valid.append(hold)
         else:
             holds.discard(hold)
-    if any(hold.until_renewal() == 0 for hold in valid):
-        for batch in _batches([hold for hold in valid if hold.is_nearly_due]):
+    if any(hold.is_due for hold in valid):
+        for batch in _batches([hold for hold in valid if hold.is_due or hold.can_be_renewed_early]):
             _renew(batch)
     return min([LONGEST_SLEEP, *(hold.until_renewal() for hold in valid if hold.is_valid)])
 

@@ -5,14 +5,13 @@ import os
 import signal
 import threading
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from itertools import count, pairwise
-from typing import Any
 
 import pytest
 from sqlalchemy import event
 
-from qstore import AsyncLocalKvRepository, LocalKvRepository, Lock, LockLost, StoreBusy
+from qstore import AsyncLocalKvRepository, LocalKvRepository, LockLost, StoreBusy
 from qstore.localkv import renewal_threads
 from qstore.localkv.lock_state import Hold
 from tests.support.cli_runner import run
@@ -148,36 +147,55 @@ def test_a_lock_follows_changed_options_of_the_engine(kv_engine, kv):
         assert {options["tenant"] for options in seen} == {tenant}
 
 
-def test_only_a_lock_that_outlasts_the_delay_gets_a_thread(tmp_path, monkeypatch):
-    renewed, may_fire = [], threading.Event()
-    threads, run_timer = renewal_threads.RenewalThreads(), threading.Timer.run
-    monkeypatch.setattr(renewal_threads, "_of_process", lambda _: threads)
-    monkeypatch.setattr(renewal_threads, "DELAY", 0.01)
-    monkeypatch.setattr(threading.Timer, "run", lambda timer: may_fire.wait() and run_timer(timer))
-    monkeypatch.setattr(Lock, "_renew", lambda lock, _: renewed.append(lock))
-    with LocalKvRepository.open(tmp_path) as kv:
-        with kv.lock("short"):
-            pass
-        with kv.lock("long") as long:
-            may_fire.set()
-            wait_until(lambda: renewed)
-        with kv.lock("after the timer") as later:
-            wait_until(lambda: later in renewed)
-    assert renewed == [long, later]
+def lock_threads():
+    return {thread for thread in threading.enumerate() if thread.name == "qstore locks"}
+
+
+@pytest.mark.slow
+@pytest.mark.timing
+def test_one_thread_renews_many_locks_together_and_ends_after_the_last(kv_engine, kv, monkeypatch):
+    batches, renew_many = [], LocalKvRepository._renew_many
+
+    def note_batch(localkv, locks):
+        renewed = renew_many(localkv, locks)
+        batches.append(renewed)
+        return renewed
+
+    monkeypatch.setattr(LocalKvRepository, "_renew_many", note_batch)
+    earlier = lock_threads()
+    mounted = LocalKvRepository(kv_engine)
+    with ExitStack() as stack:
+        locks = [stack.enter_context(mounted.lock(f"account {number}", ttl=3)) for number in range(20)]
+        stack.enter_context(LocalKvRepository(kv_engine).lock("of another repository", ttl=3))
+        [thread] = lock_threads() - earlier
+        wait_until(lambda: len(set().union(*batches)) == len(locks) + 1)
+        assert max(map(len, batches)) > 1
+        assert all(lock.is_held for lock in locks)
+    wait_until(lambda: not thread.is_alive())
+
+
+@pytest.mark.slow
+@pytest.mark.timing
+def test_a_lost_lock_does_not_end_the_others_of_its_batch(kv):
+    lost = kv.lock("report", ttl=1.5)
+    with kv.lock("kept", ttl=1.5) as kept:
+        assert lost.acquire()
+        kv.delete(KEY)
+        wait_until(lambda: not lost.is_held)
+        assert kept.is_held
+    with pytest.raises(LockLost):
+        lost.release()
 
 
 def renew_after_fork(ready, path):
     is_renewing = threading.Event()
-    renewal_threads.DELAY = 600
     with LocalKvRepository.open(path) as kv, kv.lock("parent", ttl=6000):
         child = os.fork()
         if child == 0:
             try:
-                renewal_threads.DELAY = 0.01
-                lock: Any = kv.lock("child")
-                lock._renew = lambda _: is_renewing.set()
-                with lock:
-                    is_renewing.wait(50)
+                renewal_threads._renew = lambda batch: is_renewing.set()
+                kv.lock("child", ttl=1.5).acquire()
+                is_renewing.wait(50)
             finally:
                 os._exit(int(not is_renewing.is_set()))
         return os.waitpid(child, 0)[1]
@@ -185,7 +203,7 @@ def renew_after_fork(ready, path):
 
 @pytest.mark.slow
 @only_unix("fork")
-def test_a_forked_child_does_not_rely_on_the_timer_of_its_parent(tmp_path):
+def test_a_forked_child_does_not_rely_on_the_thread_of_its_parent(tmp_path):
     with children((renew_after_fork, tmp_path)) as [parent]:
         assert parent.result() == 0
 
@@ -205,7 +223,7 @@ def test_an_interrupted_acquire_leaves_no_lock(kv, monkeypatch):
 
     lock = kv.lock("report", wait=0)
     with monkeypatch.context() as patch:
-        patch.setattr(renewal_threads, "_of_process", lambda _: renewal_threads.RenewalThreads())  # has no timer yet
+        patch.setattr(renewal_threads, "_of_process", lambda _: renewal_threads.RenewalThreads())  # has no thread yet
         patch.setattr(threading.Thread, "start", interrupt)
         with pytest.raises(KeyboardInterrupt):
             lock.acquire()

@@ -247,28 +247,44 @@ def test_two_async_tasks_that_take_two_locks_in_opposite_orders_both_succeed(app
     assert not is_taken(locks, "b")
 
 
-@only_sqlite
-@pytest.mark.timing
 @pytest.mark.usefixtures("short_patience")
-def test_a_slow_owner_of_another_lock_costs_one_rerun_and_no_attempt(app, locks):
+def test_a_task_with_a_kept_lock_waits_as_long_as_its_wait_says(app, locks):
     @app.task()
+    def deposit(session: Session) -> None:
+        with locks.lock("b"):
+            CHANGES["core"](session)
+        app.calls.append(locks.lock("a", wait=0).acquire())
+        end_of_owner.start()
+        with locks.lock("a", wait=PATIENCE):
+            app.calls.append(message().attempt)
+
+    slow_owner = locks.lock("a")
+    end_of_owner = threading.Timer(0.6, slow_owner.release)
+    assert slow_owner.acquire()
+    run(app, deposit, "worker")
+    end_of_owner.join()
+    assert app.calls == [False, 1]
+
+
+@pytest.mark.usefixtures("short_patience")
+@pytest.mark.parametrize("change", ["pending", "core"])
+def test_without_a_wait_even_acquire_fails_the_attempt_after_a_while(app, locks, change):
+    @app.task(retry_delay=60)
     def deposit(session: Session) -> None:
         app.calls.append(message().attempt)
         with locks.lock("b"):
-            CHANGES["core"](session)
-        with locks.lock("a"):
-            pass
+            CHANGES[change](session)
+        locks.lock("a").acquire()
 
-    slow_owner = locks.lock("a")
-    assert slow_owner.acquire()
     call = deposit.send(app.engine)
-    with app.running():
-        wait_until(lambda: app.calls)
-        time.sleep(1)  # several times the task's patience
-        assert not is_taken(locks, "b")
-        slow_owner.release()
-        wait_until(lambda: state_of(app, call) == "succeeded")
-    assert app.calls == [1, 1]
+    with locks.lock("a"):
+        app.drain()
+    has_write_lock = app.engine.name == "sqlite" and change == "core"
+    status = app.tasks.status(app.engine, call)
+    assert f"LockTimeout: the lock 'a' was not free within {0.2 if has_write_lock else 0.4} s" in status.error
+    assert status.state == "queued"
+    assert app.calls == [1]
+    assert not is_taken(locks, "b")
 
 
 @only_sqlite
