@@ -139,7 +139,11 @@ class CallReader:
         if located is None:
             return [], Recovery([], is_dead=False)
         checkpoints, now = self._checkpoints(located.queue, [located.id])
-        recovery = Recovery(checkpoints.get(located.id, ()), is_dead=call.state == "dead")
+        rows = checkpoints.get(located.id, ())
+        is_dead = call.state == "dead"
+        has_failed_wait = is_dead and any(row.kind in ("no signal", "call failed") for row in rows)
+        stored = self._stored(call) if has_failed_wait else None
+        recovery = Recovery(rows, is_dead=is_dead, uncaught_wait=None if stored is None else stored.uncaught_wait)
         if checkpoints:
             return trail.of_unfinished(recovery, now), recovery
         history = self._value(located.queue, step_history_key(located.stored_ref))
@@ -149,6 +153,11 @@ class CallReader:
 
     def step_failure(self, call: CallStatus) -> StepFailure | None:
         """Return the failure of a step that the message or dead letter of a call has recorded."""
+        stored = self._stored(call)
+        return None if stored is None else stored.step_failure
+
+    def _stored(self, call: CallStatus) -> StoredCall | None:
+        """Read the message or the dead letter of a call."""
         if call.state not in ("queued", "running", "dead"):
             return None
         located = self._locate(call.ref)
@@ -160,8 +169,7 @@ class CallReader:
             text = connection.scalar(select(undecoded(part.json)).where(part.id == id))
         if text is None:
             return None
-        stored = StoredCall.parse(queue.name, id, text)
-        return None if stored is None else stored.step_failure
+        return StoredCall.parse(queue.name, id, text)
 
     def running_step(self, call: CallStatus) -> trail.RunningStep | None:
         """Return the step or undo that a call is running. Workers write it once a second.

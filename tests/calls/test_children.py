@@ -1,6 +1,7 @@
-"""A cancelled workflow takes with it the calls that it has sent and is waiting for, and no others."""
+"""A cancelled workflow takes with it its own calls that it waits for, or that a step has returned to start at once."""
 
 import time
+from datetime import UTC, datetime
 
 import pytest
 from sqlalchemy.orm import Session
@@ -104,11 +105,68 @@ def test_a_child_runs_its_undos_and_takes_its_own_children_with_it(app, orders):
     assert orders.refunds == ["voucher"]
 
 
-@only_sqlite
-def test_a_call_that_the_workflow_has_only_sent_goes_on(app, orders):
-    workflow = orders.place(orders.charge, waits=False)
+def sent_in_step(app, function, *, fails=False):
+    """Start a workflow whose step calls a function with the session. It then sleeps or fails."""
+
+    @app.task(atomic=False)
+    def fulfil(session: Session) -> None:
+        steps.run("send", function, session)
+        if fails:
+            raise qstore.Reject("sold out")
+        steps.sleep("pack", 86_400)
+
+    workflow = fulfil.send(app.engine)
+    app.drain(queues=["default"])
+    return workflow
+
+
+def states_of_charges(app):
+    return [call.state for call in app.tasks.find(app.engine, queue="reports")]
+
+
+@mysql_in_ci("app")
+@pytest.mark.parametrize("form", ["call", "list", "tuple", "ref", "dict"])
+def test_a_call_that_a_step_has_returned_is_cancelled_before_any_wait(app, orders, form):
+    send = orders.charge.send
+
+    def typed(session) -> tuple[qstore.Sent, int]:
+        return send(session), 7
+
+    functions = {
+        "call": send,
+        "list": lambda session: [send(session)],
+        "tuple": typed,
+        "ref": lambda session: send(session).ref,
+        "dict": lambda session: {"charge": send(session).ref},
+    }
+    workflow = sent_in_step(app, functions[form])
+    assert "1 child call will be cancelled too: reports:1." in command(app, f"cancel {workflow.ref}").stderr
+    assert states_of_charges(app) == ["cancelled"]
+
+
+@pytest.mark.parametrize("how", ["delay", "at", "after", "unique", "send_on_commit", "not returned", "of another"])
+def test_other_calls_of_a_step_go_on(app, orders, how):
+    first = orders.charge.send(app.engine)
+    options = {"delay": 60, "at": datetime(2100, 1, 1, tzinfo=UTC), "after": first, "unique": "key"}
+
+    def send(session):
+        if how in options:
+            return orders.charge.options(**{how: options[how]}).send(session)
+        if how == "send_on_commit":
+            return orders.charge.send_on_commit(session)
+        orders.charge.send(session)
+        return first.ref if how == "of another" else None
+
+    workflow = sent_in_step(app, send)
     assert command(app, f"cancel {workflow.ref}").stderr == ""
-    assert orders.state(orders.children[0]) == "queued"
+    assert states_of_charges(app) == ["queued", "queued"]
+
+
+def test_giving_up_a_dead_workflow_leaves_the_refund_that_it_has_sent(app, orders):
+    workflow = sent_in_step(app, orders.charge.send, fails=True)
+    assert command(app, f"cancel {workflow.ref}").stderr == ""
+    assert orders.state(workflow) == "cancelled"
+    assert states_of_charges(app) == ["queued"]
 
 
 @only_sqlite

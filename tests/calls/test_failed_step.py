@@ -79,7 +79,9 @@ def test_a_failure_that_an_earlier_release_has_left_in_the_message_is_not_shown(
 
     with_runs = StoredCall.with_runs
     monkeypatch.setattr(
-        StoredCall, "with_runs", lambda call, start, seconds, _: with_runs(call, start, seconds, call.step_failure)
+        StoredCall,
+        "with_runs",
+        lambda call, start, seconds, _, wait: with_runs(call, start, seconds, call.step_failure, wait),
     )
     app.tasks.retry(app.engine, sent)
     app.drain()

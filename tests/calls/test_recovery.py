@@ -136,12 +136,12 @@ def test_explain_says_how_a_call_waits_again_for_a_late_signal(app):
 
     wait_until(have_died)
     page, _, explained = displays(app, waiting)
-    assert "A plain retry does not wait again" in page
-    assert f"{waiting.ref} --from-step 'the approval'" in explained
-    assert not any("wait again" in text for text in displays(app, declining))
+    assert "A retry waits again" in page
+    assert "A retry waits again" in explained
+    assert not any("waits again" in text for text in displays(app, declining))
 
     app.tasks.signal(app.engine, "approved", "ada")
-    run(app, "retry", waiting.ref, "--from-step", "the approval")
+    run(app, "retry", waiting.ref)
     app.drain()
     assert app.calls == ["ada"]
 

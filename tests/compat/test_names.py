@@ -1,6 +1,7 @@
 """Each private or undocumented name that `qstore/compat/` uses exists in the installed version of its package."""
 
 import asyncio
+import platform
 from importlib.metadata import version
 from importlib.util import find_spec
 from types import CodeType
@@ -20,6 +21,7 @@ NAMES = {
         *("MigrationStep", "downgrade_from_script", "info", "upgrade_from_script"),
     ],
     "alembic.script.base": ["revision_map"],
+    "asyncio.coroutines": ["_is_coroutine"],
     "asyncpg.connection": ["_transport"],
     "cachelib.base": ["_normalize_timeout"],
     "flask_sqlalchemy.session": ["_db"],
@@ -59,6 +61,7 @@ NAMES = {
 
 ONLY_IN = {
     "_handled_by_sentry": ("sentry-sdk", ">=3"),
+    "_is_coroutine": ("python", "<3.12"),
     "_notifies_backlog": ("psycopg", ">=3.2.4"),
     "_ordered_values": ("sqlalchemy", "<2.1"),
     "_thread": ("aiosqlite", ">=0.22"),
@@ -83,7 +86,8 @@ def is_expected(name):
     if name not in ONLY_IN:
         return True
     package, versions = ONLY_IN[name]
-    return version(package) in SpecifierSet(versions)
+    installed = platform.python_version() if package == "python" else version(package)
+    return installed in SpecifierSet(versions)
 
 
 @pytest.mark.slow

@@ -118,7 +118,7 @@ class Release:
         seen: dict[str, Any] = {}
         children: dict[str, str] = {}
 
-        async def work(name: str) -> int:
+        async def work(name: str) -> int | list[int | str]:
             if session is not None:
                 await _result(session.execute(insert(EFFECTS).values(ref=message.ref, name=name)))
                 await _result(effects_topic(self.tasks, session).publish((message.ref, name)))
@@ -126,11 +126,13 @@ class Release:
             if name in plan.children:
                 child = await _result(self.tasks[plan.children[name].name].send(session, number=plan.token))
                 children[name] = child.ref
+                if plan.returns_children:
+                    return [plan.token, child.ref]
             return plan.token
 
         async def take(step: Step) -> Any:
-            async def undo(result: int) -> None:
-                assert result == seen[step.name]
+            async def undo(result: Any) -> None:
+                assert _token_in(result) == seen[step.name]
                 await work(f"undo:{step.name}")
 
             options: dict[str, Any] = {"max_attempts": step.max_attempts} if step.max_attempts else {}
@@ -142,7 +144,7 @@ class Release:
                 return await _result(function(step.name, plan.lists[step.name], despite_dead=step.despite_dead))
             run = (work, step.name) if is_async else (lambda: complete(work(step.name)),)
             arguments = {"run": run, "sleep": (step.seconds,), "wait": (step.signal, step.seconds)}[step.kind]
-            return await _result(function(step.name, *arguments))
+            return _token_in(await _result(function(step.name, *arguments)))
 
         try:
             await perform(definition, plan, take, seen)
@@ -166,6 +168,10 @@ async def _ignoring_cancellation(plan: Future[Plan]) -> Plan:
         with suppress(asyncio.CancelledError):
             await asyncio.wait([asyncio.wrap_future(plan)])
     return plan.result()
+
+
+def _token_in(result: Any) -> Any:
+    return result[0] if isinstance(result, list) else result
 
 
 async def _result(value: Any) -> Any:

@@ -16,7 +16,7 @@ from tests.life_cycle.workflow import ERRORS, Definition, Plan, Step
 FEATURES = (
     *("limit", "steps", "expires", "unique", "after", "delay", "queues", "schedule", "failures", "slow tasks"),
     *("cancel", "delete", "pause", "old worker", "workflows", "debounce", "undos", "run-time schedules"),
-    *("paused tasks", "commits"),
+    *("paused tasks", "commits", "children"),
 )
 
 OWNERS, SIGNALS = ("ada", "ada", "bob"), ("paid", "packed")
@@ -82,7 +82,10 @@ class Choices(Random):
         return qstore.Limit(at_once, rate, self.choice(DURATIONS), self.choice((None, "owner")), name)
 
     def _step(self, name: str) -> Step:
-        step, seconds = Step(name, on_error=self.choice(("raise", "ignore", "alert"))), self.choice(DURATIONS)
+        step, seconds = (
+            Step(name, on_error=self.choice(("raise", "ignore", "alert", "remember"))),
+            self.choice(DURATIONS),
+        )
         if self.chance(0.55, "undos"):
             return step._replace(max_attempts=self.randint(1, 3), has_undo=self.chance(0.75))
         if self.chance(0.25, "workflows"):
@@ -150,10 +153,11 @@ class Choices(Random):
             return plan
         if task.commits and self.chance(0.2):
             return plan._replace(writes_again=True)
-        if waits and task.has_session and call.sent_by is None:
+        if (waits or self.chance(0.7, "children")) and task.has_session and call.sent_by is None:
             known = [each for each in self._definitions if each.name in code.tasks]
             senders = [step for step in task.steps if step.kind == "run"]
             plan = plan._replace(children={step.name: self.choice(known) for step in senders if self.chance(0.6)})
+            plan = plan._replace(returns_children=self.chance(0.6))
         if self.chance(0.45, "failures") or (
             task.steps and (self.chance(0.6, "workflows") or self.chance(0.5, "undos"))
         ):

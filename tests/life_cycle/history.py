@@ -217,7 +217,7 @@ class History:
                 self.model.delete(call)
                 return
             self.log.append("  in a program that knows no calls")
-            assert remove(self.tasks.repository(self.engine, call.queue))
+            assert remove(self.tasks.call_stores(self.engine).queue(call.queue))
             self.model.delete_unnoticed(call)
             self.rows.awaiting_sweep.add(call.ref)
 
@@ -252,9 +252,9 @@ class History:
             assert self.tasks.retry_all(self.engine, task=call.task.name, from_step=step) == expected
             return
         self.log.append(f"retry {call} from {step or 'its failed steps'}")
-        is_allowed = self.model.retry_from(call, step) if step else self.model.retry_failed_steps(call)
-        with nullcontext() if is_allowed else pytest.raises(qstore.InvalidInput):
-            assert self.tasks.retry(self.engine, call.ref, from_step=step, failed_steps=step is None)
+        result = (self.model.retry_from(call, step) or None) if step else self.model.retry_failed_steps(call)
+        with pytest.raises(qstore.InvalidInput) if result is None else nullcontext():
+            assert self.tasks.retry(self.engine, call.ref, from_step=step, failed_steps=step is None) == result
 
     def pause(self) -> None:
         """Pause a queue, or resume it. Not one with a worker, which would notice this by the real time."""

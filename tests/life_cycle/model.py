@@ -134,7 +134,10 @@ class Model(Rules):
         return call
 
     def cancel(self, call: Call) -> bool:
-        children = [each for each in call.listed if each.sent_by is call and not each.has_ended]
+        """It also cancels the children that the call waits for, and unless it is dead, those that steps returned."""
+        returned = [record.child for record in call.steps.values() if record.child and call.state != "dead"]
+        claimed = dict.fromkeys([*call.listed, *returned])
+        children = [each for each in claimed if each.sent_by is call and not each.has_ended]
         is_cancelled = self._cancel_alone(call)
         if is_cancelled:
             self.cancel_all(children)
@@ -180,7 +183,7 @@ class Model(Rules):
             has_undone_all = call.is_undoing and not call.is_cancelling and not call.pending_undos
             has_cleaned_up = call.error_after_cleanup is not None and not call.must_undo
             is_late = self.now > call.deadline and not call.has_begun_steps
-            if has_undone_all or has_cleaned_up or is_late:
+            if has_undone_all or has_cleaned_up or is_late or call.has_failed_dependency:
                 return False
         self.redrive(call)
         return True
@@ -213,13 +216,17 @@ class Model(Rules):
         self.redrive(call)
         return True
 
-    def retry_failed_steps(self, call: Call) -> bool:
-        """Retry a dead call with its failed steps. Returns False if that is refused."""
-        if call.must_undo or call.error_after_cleanup is not None:
+    def retry_failed_steps(self, call: Call) -> bool | None:
+        """Retry a dead call with its failed steps. Returns what `retry` returns, or None if that raises an error."""
+        if call.must_undo or (call.error_after_cleanup is not None and not call.is_cleanup_outside):
+            return None
+        failed = [each for each in call.steps.values() if each.step.kind == "run" and each.error]
+        unhandled = [each for each in failed if not (each.is_handled or each.runs_again)]
+        if not unhandled and call.has_failed_dependency:
             return False
-        for each in call.steps.values():
-            if each.step.kind == "run" and each.error and not (each.is_handled or each.runs_again):
-                each.is_forgotten = True
+        for each in unhandled:
+            each.is_forgotten = True
+        call.error_after_cleanup = None
         self.redrive(call)
         return True
 
@@ -345,6 +352,8 @@ class Model(Rules):
             child = self.send(plan.children[name], {"number": plan.token}, {})
             child.sent_by = call
             self.add(child, ended.children[name])
+            if plan.returns_children:
+                call.steps[name].child = child
         self._conclude(call, plan, outcome, code)
         if call.is_cancelling and not run.knows_cancellation:
             call.was_revived = call.state == "dead"

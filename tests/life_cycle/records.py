@@ -40,6 +40,8 @@ class Record:
     """The step has options, and no attempt left."""
     is_handled: bool = False
     """The task has begun a step while it handled the error."""
+    child: "Call | None" = None
+    """The call whose ref the step has returned."""
 
     @property
     def runs_again(self) -> bool:
@@ -100,7 +102,11 @@ class Call:
     """Its run has died without noticing a cancellation, and the worker has yet to report that dead letter."""
     was_rejected: bool = False
     error_after_cleanup: str | None = None
-    """The error that has left the task after a step had finished in its `except` or `finally` block."""
+    """The error that has left the task after a step had finished."""
+    is_cleanup_outside: bool = False
+    """Whether that step was outside the `except` block of the error."""
+    uncaught_wait: Record | None = None
+    """The wait whose error has made the call dead, until a run reaches it again."""
     failed_step: str | None = None
     """The step whose error has ended the last run."""
     result: int | None = None
@@ -145,6 +151,14 @@ class Call:
     @property
     def is_dead_in_undos(self) -> bool:
         return self.state == "dead" and self.must_undo and bool(self.pending_undos)
+
+    @property
+    def has_failed_dependency(self) -> bool:
+        """Whether it has died of `CallFailed`, and nothing has happened since that a plain retry could continue."""
+        wait = self.uncaught_wait
+        if wait is None or wait not in self.steps.values() or self.must_undo:
+            return False
+        return wait.step.kind == "wait_for" and self.error_after_cleanup is None
 
     @property
     def must_undo(self) -> bool:
@@ -228,9 +242,9 @@ class Signal:
     value: Any
     until: float = math.inf
     waits: dict[Call, str] = field(default_factory=dict)
-    """The calls of the first receipt, each with the name of its wait."""
+    """The calls that have got it, each with the name of its wait."""
     earlier_calls: Collection[Call] = ()
-    """The calls that were sent before that receipt."""
+    """The calls that were sent before the first receipt."""
 
     @property
     def is_lasting(self) -> bool:

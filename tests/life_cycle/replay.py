@@ -34,6 +34,9 @@ class Replay:
         """The error of the last step."""
         self._cleaned_up: list[BaseException] = []
         """The errors in whose `except` or `finally` blocks a step has finished."""
+        self._followed: list[Record] = []
+        """The steps and waits that have failed before a step that has finished."""
+        self._failed: list[Record] = []
         self.finished: list[str] = []
         """The steps whose functions have returned in this run."""
 
@@ -83,9 +86,17 @@ class Replay:
         self._renew()
         if not isinstance(error, qstore.Retry):
             has_fallback = carried is not None and any(carried.error in _contexts(it) for it in self._cleaned_up)
-            if self._follows_cleanup(error, only_own=carried is not None and not has_fallback):
+            is_in_block = self._follows_cleanup(error, only_own=carried is not None and not has_fallback)
+            followed = [each for each in self._followed if each.error in self._leaving(error)]
+            if is_in_block or followed:
                 call.error_after_cleanup = str(error)
+                call.is_cleanup_outside = (
+                    not is_in_block and followed[0].step.kind == "run" and not followed[0].is_handled
+                )
                 return "reject"
+            if not (self._rules.in_test or (is_dead and call.pending_undos)):
+                waits = (each for each in self._failed if each.step.kind != "run" and each.error is error)
+                call.uncaught_wait = next(waits, call.uncaught_wait)
             if has_fallback:  # the next run continues the `except` block
                 return outcome
         if carried and carried is not self._unkept:
@@ -93,11 +104,15 @@ class Replay:
             carried.is_forgotten = set(missed).isdisjoint(names[names.index(carried.step.name) :])
         return outcome
 
+    def _leaving(self, error: BaseException) -> list[BaseException]:
+        """Return the error, and those in whose blocks the task's own code has raised it."""
+        contexts = _contexts(error)
+        return contexts[: len(list(takewhile(self._is_own, contexts))) + 1]
+
     def _follows_cleanup(self, error: BaseException, *, only_own: bool) -> bool:
-        """Whether a step has finished in a block that has handled this error, or the task's own error before it."""
-        leaving = list(takewhile(self._is_own, _contexts(error))) or [error]
+        """Whether a step has finished in a block that has handled an error which leaves the task."""
         cleaned_up = filter(self._is_own, self._cleaned_up) if only_own else self._cleaned_up
-        return any(each in leaving for handled in cleaned_up for each in _contexts(handled))
+        return any(each in self._leaving(error) for handled in cleaned_up for each in _contexts(handled))
 
     def _is_own(self, error: BaseException) -> bool:
         """Whether an error comes from the task's own code, and not from a step or a wait."""
@@ -155,6 +170,10 @@ class Replay:
             self._notice_cancellation()
             raise OnlyUndos
         call.has_begun_undoable |= step.has_undo
+        if call.uncaught_wait is not None and call.uncaught_wait.step is step:
+            if record is call.uncaught_wait and step.kind == "wait":  # a plain retry waits again
+                record = None
+            call.uncaught_wait = None
         try:
             if record is None or record.is_open or record.runs_again:
                 record = getattr(self, f"_{step.kind}")(step, record)
@@ -162,7 +181,10 @@ class Replay:
             self._interruption = interruption
             raise
         if record.error is not None:
+            self._failed.append(record)
             raise record.error
+        if step.kind == "run":
+            self._followed = list(self._failed)
         if handled is not None and step.kind == "run":
             self._cleaned_up.append(handled)
         return record.result

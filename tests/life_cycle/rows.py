@@ -126,7 +126,8 @@ class Rows:
         must_wait = call.awaited if record.calls else is_open and record.result is None
         if record.is_open and (call.must_undo or (kind == "wait" and not must_wait)):
             return name, kind
-        result = None if call.has_ended else record.result
+        result = record.result if record.child is None else [record.result, record.child.ref]
+        result = None if call.has_ended else result
         error = record.error and describe(record.error)
         if error and kind == "step" and call.has_ended and _is_secret(call):
             error = error.split()[0]  # only its class, because its text can quote the arguments

@@ -52,9 +52,12 @@ class Rules:
         return signal if signal is not None and signal.until > self.now else None
 
     def note_receipt(self, signal: Signal, waits: dict[Call, str]) -> None:
-        if not (signal.is_lasting or signal.waits):
-            signal.waits = waits
+        """Each call gets a signal in only one wait, however many calls receive it."""
+        if signal.is_lasting:
+            return
+        if not signal.waits:
             signal.earlier_calls = set(self.calls.values())
+        signal.waits |= waits
 
     def out_of_reach(self, call: Call) -> str | None:
         """Return why no worker may get the message of a call."""

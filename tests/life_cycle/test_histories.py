@@ -97,6 +97,12 @@ def test_tasks_that_commit_agree_with_the_model(play, kind, runner):
     play(kind, range(HISTORIES), SHORT, in_test=runner == "tasks.drain", features=features)
 
 
+@pytest.mark.parametrize("runner", ["workers", "tasks.drain"])
+def test_children_and_signals_agree_with_the_model(play, runner):
+    features = "children", "steps", "cancel", "queues", "failures"
+    play("sqlite", range(2 * HISTORIES), SHORT, in_test=runner == "tasks.drain", features=features)
+
+
 def test_errors_in_workflows_agree_with_the_model(play):
     play("sqlite", range(1, 5), SHORT, features=("workflows", "failures", "limit", "cancel"))
 

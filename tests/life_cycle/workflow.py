@@ -28,12 +28,13 @@ ERRORS: dict[str, Callable[[str], Exception]] = {
 class Step(NamedTuple):
     """`seconds`: the length of a sleep, or the timeout of a wait.
 
-    `on_error`: whether the task lets an error of the step pass, ignores it, or runs another step and raises it again.
+    `on_error`: whether the task lets an error of the step pass, ignores it, runs another step and raises it again,
+    or remembers it, and raises it after the other steps.
     """
 
     name: str
     kind: Literal["run", "sleep", "wait", "wait_for"] = "run"
-    on_error: Literal["raise", "ignore", "alert"] = "raise"
+    on_error: Literal["raise", "ignore", "alert", "remember"] = "raise"
     seconds: int = 0
     signal: str = ""
     despite_dead: bool = False
@@ -72,6 +73,7 @@ class Plan(NamedTuple):
     `errors`: keys of `ERRORS`, by their place. `lists`: the refs for each `wait_for`.
     `cancels`: an owner whose calls the task cancels at its end. `children`: the task that a step sends, by its name.
     `writes_again`: whether a task that commits adds a row after its commit.
+    `returns_children`: whether a step returns the ref of its child beside the token.
     """
 
     token: int
@@ -80,6 +82,7 @@ class Plan(NamedTuple):
     cancels: str | None = None
     children: Mapping[str, Definition] = {}
     writes_again: bool = False
+    returns_children: bool = False
 
     def fail_at(self, place: str) -> None:
         if place in self.errors:
@@ -96,16 +99,22 @@ async def perform(task: Definition, plan: Plan, take: Callable[[Step], Awaitable
             seen[step.name] = describe(error)
             raise
 
+    remembered = []
     try:
         for step in task.steps:
             try:
                 await note(step)
-            except Exception:
+            except Exception as error:
+                if step.on_error == "remember":
+                    remembered.append(error)
+                    continue
                 if step.on_error == "alert":
                     await note(Step(f"{step.name} alert"))
                     plan.fail_at(f"{step.name} end")
                 if step.on_error != "ignore":
                     raise
+        if remembered:
+            raise remembered[0]
         plan.fail_at("before cleanup")
     finally:
         if task.cleans_up:

@@ -125,8 +125,8 @@ class Application:
             await engine.dispose()
 
     def queue(self, name: str) -> Any:
-        """Return the repository of a queue."""
-        return self.tasks.repository(self.engine, name)
+        """Return the repository of a queue. Like another program, it does not record a call that it deletes."""
+        return self.tasks.call_stores(self.engine).queue(name)
 
     def put(self, queue: str, **fields: Any) -> int:
         """Write a message as another program does."""
@@ -164,9 +164,8 @@ class Application:
         """Return the keys that are stored in the localkv, also expired ones, except those that outlast their calls."""
         with self.sessions() as session:
             keys = session.scalars(select(self.tasks.stores.KvEntry.key))
-            return [
-                key for key in keys if not key.startswith(("qstore:cancelled:", "qstore:latest:", "qstore:signal:"))
-            ]
+            outlasting = "qstore:cancelled:", "qstore:latest:", "qstore:signal:", "qstore:received:"
+            return [key for key in keys if not key.startswith(outlasting)]
 
 
 def message() -> qstore.CurrentMessage:

@@ -237,3 +237,13 @@ def test_the_queues_of_a_draining_worker_poll_for_parked_calls_in_turn(app, monk
     app.drain()
 
     assert counts == {1}
+
+
+def test_a_deletion_through_the_repository_of_the_tasks_cancels_the_waiting_call(app):
+    record = app.recorder()
+    first = record.options(delay=60).send(app.engine, "first")
+    second = record.options(after=first).send(app.engine, "second")
+    assert app.tasks.repository(app.engine, "default").delete(first.id)
+    app.drain()
+    assert app.tasks.status(app.engine, second).state == "cancelled"
+    assert app.calls == []

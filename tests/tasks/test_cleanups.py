@@ -1,4 +1,4 @@
-"""A call is dead if an error leaves the task after a step has finished in that error's `except` or `finally` block."""
+"""A call is dead if an error leaves the task after a step has finished after that error."""
 
 import asyncio
 from contextlib import suppress
@@ -11,6 +11,7 @@ from qstore.calls.steps.cleanups import fatal_cleanup
 from tests.support.application import BOTH_KINDS
 from tests.support.workflows import drain_in, failing, in_session, pass_sleeps, state_of, step_with, workflow
 from tests.tasks.defining import locked
+from tests.tasks.kinds import mysql_in_ci
 
 pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(each_app="async postgresql")]
 
@@ -163,8 +164,7 @@ def test_an_outage_after_a_cleanup_is_retried(each_app, retry_on):
     assert state_of(app, call) == "succeeded"
 
 
-@pytest.mark.parametrize("in_block", [True, False])
-@pytest.mark.parametrize("in_step", [True, False])
+@pytest.mark.parametrize(("in_step", "in_block"), [(True, True), (True, False), (False, False)])
 def test_another_error_after_a_fallback_is_retried_and_keeps_the_fallback(each_app, in_step, in_block):
     app = each_app
     send_mail = failing(app.calls, "mail", OSError())
@@ -302,3 +302,73 @@ OLD_ROWS: dict[str, tuple[Kind, str | None]] = {
 def test_the_cleanup_of_a_call_that_has_died_under_an_earlier_release(names, cleanup):
     rows = [Checkpoint(name, *OLD_ROWS[name], started_at=start) for start, name in enumerate(names)]
     assert fatal_cleanup(rows) == cleanup
+
+
+def give_up():
+    raise LookupError("no carrier")
+
+
+@pytest.mark.parametrize("in_step", [True, False])
+def test_a_raise_in_a_helper_ends_the_call_like_a_raise_in_the_block(each_app, in_step):
+    app = each_app
+    ship = failing(app.calls, "ship", OSError())
+
+    @workflow(app)
+    async def fulfil(flow):
+        app.calls.append("run")
+        try:
+            await flow.run("ship", ship) if in_step else ship()
+        except OSError:
+            await flow.run("refund", app.calls.append, "refund")
+            give_up()
+
+    call = fulfil.send(app.engine)
+    app.drain()
+
+    assert app.calls == ["run", "ship", "refund"]
+    assert cleanup_of(app, call) == "refund"
+
+
+def newsletter(app, ending):
+    """Return a workflow that goes on after its first mail has failed, and raises that error at the end."""
+
+    @workflow(app)
+    async def send_mails(flow):
+        errors = []
+        for reader, failures in (("ada", 1), ("bob", 0)):
+            try:
+                await flow.run(reader, failing(app.calls, reader, OSError("refused"), failures))
+            except OSError as error:
+                errors.append(error)
+        if errors and ending == "from":
+            raise LookupError from errors[0]
+        if errors:
+            raise ExceptionGroup("mails", errors) if ending == "group" else errors[0]
+
+    return send_mails
+
+
+@mysql_in_ci("each_app")
+@pytest.mark.parametrize("ending", ["raise", "from"])
+def test_a_step_after_the_block_is_a_cleanup_too_but_the_failed_steps_can_be_retried(each_app, ending):
+    app = each_app
+    call = newsletter(app, ending).send(app.engine)
+    app.drain()
+
+    assert app.calls == ["ada", "bob"]
+    [reason] = app.reasons()
+    assert "failed_steps=True" in reason
+    assert "ExceptionGroup" in reason
+    assert not app.tasks.retry(app.engine, call)
+
+    assert app.tasks.retry(app.engine, call, failed_steps=True)
+    app.drain()
+    assert app.calls == ["ada", "bob", "ada"]
+    assert state_of(app, call) == "succeeded"
+
+
+def test_a_group_of_the_errors_is_retried(app):
+    call = newsletter(app, "group").send(app.engine)
+    app.drain()
+    assert app.calls == ["ada", "bob", "ada"]
+    assert state_of(app, call) == "succeeded"

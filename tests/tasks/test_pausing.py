@@ -1,6 +1,8 @@
 """The pause of one task: its calls wait without a loss, and the other tasks go on."""
 
 import asyncio
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -8,6 +10,7 @@ import qstore
 from qstore import Limit, steps
 from qstore.activity import operations
 from qstore.calls import pausing
+from qstore.calls.limits.locks import LimitLocks
 from qstore.tasks.running import backlog
 from qstore.tasks.running.paused_tasks import PausedTasks
 from tests.support.application import BOTH_KINDS, only_sqlite
@@ -356,3 +359,25 @@ def test_wrong_arguments_are_refused(app, task, reason, text):
     app.recorder()
     with pytest.raises(qstore.InvalidInput, match=text):
         app.tasks.pause(app.engine, task, reason)
+
+
+def test_explain_says_that_the_task_of_a_dependency_is_paused(app):
+    first = app.recorder(queue="reports").send(app.engine)
+    second = app.writer().options(after=first).send(app.engine, "second")
+    app.tasks.pause(app.engine, "record", reason="the printer is broken")
+    with qstore.open_view(app.engine) as view:
+        found = view.explain(ref=second.ref)
+    assert f"The call {first.ref} cannot start: the task 'record' is paused" in found.sentence
+    assert found.command.endswith("resume PLACE --task record")
+
+
+@pytest.mark.parametrize("has_turn", [True, False])
+def test_a_worker_backs_off_only_while_another_one_parks_the_backlog(app, monkeypatch, has_turn):
+    pauses = []
+    monkeypatch.setattr(LimitLocks, "try_take", lambda *_: has_turn)
+    give_way: Any = PausedTasks.give_way
+    monkeypatch.setattr(PausedTasks, "give_way", lambda self, _: give_way(self, SimpleNamespace(pause=pauses.append)))
+    app.recorder().send_many(app.engine, [{}, {}])
+    app.tasks.pause(app.engine, "record")
+    app.drain()
+    assert len(pauses) == (0 if has_turn else 2)

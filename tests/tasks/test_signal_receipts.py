@@ -7,6 +7,7 @@ from sqlalchemy.orm import Session
 
 from qstore import steps
 from qstore.calls.polling import Polls
+from qstore.calls.steps import signals
 from qstore.calls.steps.receipts import signal_key
 from tests.support.application import BOTH_KINDS
 from tests.tasks.defining import steps_of
@@ -203,3 +204,68 @@ def test_drain_in_a_test_spends_a_signal_too(app):
         app.tasks.drain(session)
 
     assert app.calls == [("January", True)]
+
+
+def instalments(app):
+    """Define a task that waits three times for the signal `funds`, and notes each value."""
+    flow = steps_of(app)
+
+    @app.task(atomic=False)
+    def pay_out(session: Session, label: str) -> None:
+        for number in range(3):
+            value = flow.wait(f"funds {number}", "funds", 30 * DAY)
+            flow.run(f"pay {number}", app.calls.append, (label, value))
+
+    return pay_out
+
+
+@mysql_in_ci("each_app")
+@pytest.mark.parametrize("receivers", ["early", "waiting beyond the list of the receipt"])
+def test_each_call_gets_each_signal_once_also_under_a_frozen_clock(each_app, receivers, monkeypatch):
+    app = each_app
+    instalments(app).send_many(app.engine, [{"label": "first"}, {"label": "second"}])
+    if receivers != "early":
+        monkeypatch.setattr(signals, "MOST_WAITS", 1)
+        app.drain()
+    for value in (1, 2):
+        app.calls.clear()
+        assert app.tasks.signal(app.engine, "funds", value)
+        app.drain()
+        assert sorted(app.calls) == [("first", value), ("second", value)]
+
+
+@mysql_in_ci("app")
+@pytest.mark.parametrize(
+    ("second", "after", "wait_after", "is_received"),
+    [
+        ({"b": 2, "a": 1}, 5, DAY / 2 + 1, False),
+        ({"a": 1, "b": 2}, 5, DAY / 2 - 1, True),
+        ({"a": 1, "b": 2}, DAY / 2 + 1, 30 * DAY, True),
+        ({"a": True, "b": 2}, 5, 30 * DAY, True),
+    ],
+)
+def test_a_repeated_signal_is_kept_for_only_twelve_hours(app, second, after, wait_after, is_received):
+    refund = refunds(app)
+    refund.send(app.engine, "January")
+    refund.send(app.engine, "February", sleep=after + wait_after - 0.5)
+    app.tasks.signal(app.engine, "approved", {"a": 1, "b": 2})
+    app.drain()
+    app.clock.advance(after)
+    assert app.tasks.signal(app.engine, "approved", second)
+    app.clock.advance(wait_after)
+    app.drain()
+    assert app.calls[1:] == [("February", second)] * is_received
+
+
+def test_any_new_signal_replaces_a_repeat(app):
+    refund = refunds(app)
+    refund.send(app.engine, "January")
+    app.tasks.signal(app.engine, "approved", "january")
+    app.drain()
+    assert app.tasks.signal(app.engine, "approved", "january")
+    assert app.tasks.signal(app.engine, "approved", "february")
+    refund.send(app.engine, "February", sleep=DAY)
+    app.drain()
+    app.clock.advance(DAY + 1)
+    app.drain()
+    assert app.calls == [("January", "january"), ("February", "february")]

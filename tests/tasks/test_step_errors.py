@@ -459,8 +459,8 @@ def test_a_wait_that_fails_in_the_handler_leaves_the_kept_error(each_app, kind):
     sent = pay.send(app.engine)
     app.tasks.cancel(app.engine, other)
     pass_sleeps(app)
-    assert app.tasks.retry_all(app.engine, state="dead") == 1
-    app.drain()
+    assert app.tasks.retry(app.engine, sent, from_step="paid")
+    pass_sleeps(app)
 
     assert (app.calls, state_of(app, sent)) == (["card", "invoice"], "dead")
 

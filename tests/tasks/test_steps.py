@@ -4,6 +4,7 @@ import asyncio
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
+from unittest import mock
 
 import pytest
 from pydantic import BaseModel
@@ -354,3 +355,11 @@ def test_drain_ignores_sleeps_and_leaves_a_call_that_waits_for_a_signal(each_dat
 
         assert (app.tasks.drain(session), notes_in(session)) == (1, ["booked a", "booked b", "ada", "bob"])
     assert app.notes() == []
+
+
+def test_mocks_take_run_async_for_a_coroutine_function():
+    with mock.patch.object(steps, "run_async") as patched:
+        assert isinstance(patched, mock.AsyncMock)
+    options = mock.create_autospec(steps.StepOptions, instance=True)
+    options.run_async.return_value = 7
+    assert asyncio.run(options.run_async("name", print)) == 7

@@ -166,7 +166,8 @@ def _check_days(expression: str) -> None:
             "cron",
             f"expected * as the day of the month or as the day of the week, found {short_repr(expression)}. Celery"
             " ticks if both days match, and crontab if either does. For the first Monday of each month, write"
-            " '0 9 * * MON#1'. To tick on either day, use two schedules",
+            " '0 9 * * MON#1'. To tick on either day, use two schedules. For other days on which both must match,"
+            " write * for one of them, and check the date in the task",
         )
 
 

@@ -1,26 +1,37 @@
 """Tells from its checkpoints whether a call has died after a cleanup.
 
-A *cleanup* is a step that has finished in the `except` or `finally` block of an error that has then left the task. It
-can have reversed earlier steps, so the call must not resume as if these were still done. The marker row `BEGUN` records
-the cleanup, until a retry from a step replaces that row.
+A *cleanup* is a step that has finished after an error, and before that error has left the task. It can have reversed
+earlier steps, so the call must not resume as if these were still done. The marker row `BEGUN` records the cleanup,
+until a retry of steps replaces that row.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from operator import attrgetter
+from typing import NamedTuple
 
 from qstore.calls.steps import BEGUN, Checkpoint
 from qstore.calls.steps.undos import is_undoing
 from qstore.errors import short_repr
-
-CAN_SHOW_CLEANUP = "(kind = 'forgotten error' OR (kind = 'begun' AND result IS NOT NULL))"
-"""An SQL condition for the table `steps`. A call without such a row has not died after a cleanup."""
+from qstore.queues.reasons import with_advice
 
 
-def marker(cleanup: str, error: str) -> Checkpoint:
+class Cleanup(NamedTuple):
+    """The name of a cleanup, and whether it has run outside the `except` or `finally` block of the error."""
+
+    name: str
+    is_outside: bool = False
+
+
+def marker(cleanup: Cleanup, error: str) -> Checkpoint:
     """Return the row `BEGUN` of a call that dies of this error after this cleanup."""
-    return BEGUN.with_fields(cleanup=cleanup, error=error)
+    return BEGUN.with_fields(cleanup=cleanup.name, is_outside=cleanup.is_outside, error=error)
+
+
+def is_outside_of_block(checkpoints: Collection[Checkpoint]) -> bool:
+    """Return `is_outside` of the cleanup after which a call has died."""
+    return any(checkpoint.kind == "begun" and checkpoint.field("is_outside") for checkpoint in checkpoints)
 
 
 def fatal_cleanup(checkpoints: Collection[Checkpoint]) -> str | None:
@@ -36,13 +47,13 @@ def fatal_cleanup(checkpoints: Collection[Checkpoint]) -> str | None:
     return _unrecorded_cleanup(checkpoints)
 
 
-def reason(cleanup: str, error: str) -> str:
+def reason(cleanup: Cleanup, error: str) -> str:
     """Return the reason of the dead letter. `error` describes the error that has left the task."""
-    return (
-        f"{error.removesuffix('.')}. The call is not retried, because the step {short_repr(cleanup)} has finished while"
-        " the task handled this error, and can have reversed earlier steps. To retry a step before its cleanup runs,"
-        " give it steps.options(max_attempts=...)"
-    )
+    found = f"The call is not retried, because the step {short_repr(cleanup.name)} has finished after this error"
+    advice = "To retry a step before its cleanup runs, give it steps.options(max_attempts=...)"
+    if cleanup.is_outside:
+        advice = "If it has not, retry the call with failed_steps=True, and let the task raise an ExceptionGroup"
+    return with_advice(error, f"{found}, and can have reversed earlier steps. {advice}")
 
 
 def about_cleanup(cleanup: str) -> str:

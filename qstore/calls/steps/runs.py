@@ -17,9 +17,16 @@ from qstore.queues.ids import is_transport
 
 
 class Runs(Table):
-    """Writes the fields `started_at`, `run_time` and `step_failure` in messages and dead letters."""
+    """Writes the fields `started_at`, `run_time`, `step_failure` and `uncaught_wait` in messages and dead letters."""
 
-    def save(self, call: StoredCall, duration: float, run_time: float, failure: StepFailure | None) -> None:
+    def save(
+        self,
+        call: StoredCall,
+        duration: float,
+        run_time: float,
+        failure: StepFailure | None,
+        uncaught_wait: str | None = None,
+    ) -> None:
         """Update the message of a run that ends now, in the transaction that has requeued or dead-lettered it.
 
         `duration`: the seconds of this run. `run_time`: the seconds of the runs that no attempt has counted yet.
@@ -41,7 +48,7 @@ class Runs(Table):
             stored = StoredCall.parse(call.queue, call.id, rows[0][0])
             if stored is not None:
                 with suppress(InvalidInput):  # another program has written a value that qstore cannot store
-                    changed = stored.with_runs(started_at, run_time, failure)
+                    changed = stored.with_runs(started_at, run_time, failure, uncaught_wait)
                     update = f"UPDATE {table} SET {column} = {sql.as_text(':json')} WHERE {of_call}"
                     self._change(update, id=call.id, json=changed)
             return

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
+from qstore.calls.operations import Calls
 from qstore.calls.outcomes import Failure
 from qstore.calls.places import stored_name
 from qstore.calls.stored import CallId
 from qstore.discovery import StoreLocation
+from qstore.explore.activity.paused_tasks import paused_tasks_of
+from qstore.explore.activity.tables import Record, sources_of
 from qstore.explore.activity.wait_graph import WaitGraph
 from qstore.explore.activity.waiting import checkpoints_of
 from qstore.explore.explain.explanation import Explanation
 from qstore.explore.rows.calls import is_call
 from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.task_queues import call_stores
 from qstore.explore.rules.cycles import ADVICE, describe_cycle, some_refs
 from qstore.explore.rules.messages import HELD_BACK_ADVICE
+from qstore.explore.rules.workers import pause_of_task
 
 MOST_LISTED = 20
 """The most refs in `blocked_by`."""
@@ -36,6 +41,10 @@ def with_blockers(reader: Reader, places: Sequence[StoreLocation], found: Explan
 
     sentences = _with_direct_blockers(found, graph, call, blockers)
     commands = [found.command]
+    for ref, pause in _paused_blockers(reader, places, blockers):
+        problem = pause_of_task(pause, reader.now())
+        sentences.append(f"The call {ref} cannot start: {problem.sentence}.")
+        commands.append(problem.command)
     if failure is not None:
         sentences.append(_describe_failure(graph, failure, has_begun=bool(checkpoints_of(reader, id))))
     if dead_chain:
@@ -66,6 +75,19 @@ def _is_waiting_call(reader: Reader, id: int, found: Explanation) -> bool:
     if "waits_for" in found.data:
         return True
     return found.state == "behind" and is_call(reader, id)
+
+
+def _paused_blockers(
+    reader: Reader, places: Sequence[StoreLocation], blockers: list[str]
+) -> Iterator[tuple[str, Record]]:
+    """For each paused task among the first blockers, yield the ref of one of its queued calls, and its pause."""
+    sources = sources_of([reader]) if blockers else []
+    pauses = {pause["task"]: pause for source in sources for pause in paused_tasks_of(source)}
+    if not pauses:
+        return
+    for blocker in Calls(call_stores(places), reader.clock).statuses(blockers[:MOST_LISTED]):
+        if blocker.state == "queued" and blocker.task in pauses:
+            yield blocker.ref, pauses.pop(blocker.task)
 
 
 def _refs(graph: WaitGraph, calls: Iterable[CallId]) -> list[str]:

@@ -52,6 +52,8 @@ class Backlog:
     def __init__(self, queue: str) -> None:
         self._queue = queue
         self._parking = threading.Lock()
+        self.has_missed_turn = False
+        """Whether another worker had the turn when this worker last tried to park a backlog."""
 
     def park(self, stores: CallStores, concerns: Concerns, rows_for: RowsFor) -> None:
         """In the transaction that parks a call, park the calls behind it, unless another thread or worker does.
@@ -63,6 +65,7 @@ class Backlog:
             return
         try:
             has_turn = LimitLocks(stores).try_take(f"parking {self._queue}")
+            self.has_missed_turn = not has_turn
             if has_turn:
                 self._park_batches(stores, concerns, rows_for)
         finally:

@@ -269,6 +269,8 @@ class CallJob(Job):
             self._queue.waker.note_dependent(self._queue.name, stored.error.dependency)
         elif isinstance(stored.error, Park) and (stored.error.is_for_limit or stored.error.is_for_pause):
             self._wake_after_parking()
+            if stored.error.is_for_pause:
+                self._queue.paused.give_way(runtime)
         elif isinstance(stored.error, Park) and stored.error.is_for_signal:
             self._queue.waker.note_signal_wait(CallId(self._queue.name, self.message.id))
         call = self._call
@@ -324,9 +326,11 @@ class CallJob(Job):
         if self._call is not None and self._call.has_steps:
             uncounted = self.earlier_runs + duration if outcome.kind == "postponed" else 0
             failure = None
+            uncaught_wait = stored.uncaught_wait
             if self._call.step_log is not None:
                 failure = self._call.step_log.runner.failure(outcome)
-            yield lambda stores: Runs(stores).save(stored, duration, uncounted, failure)
+                uncaught_wait = self._call.step_log.ending.uncaught_wait
+            yield lambda stores: Runs(stores).save(stored, duration, uncounted, failure, uncaught_wait)
         if outcome.kind == "failed":
             yield lambda stores: Requeuing(stores).move_to_end(stored)
         if outcome.kind == "dead":

@@ -16,9 +16,13 @@ from qstore.tasks.defining.task import Catalog
 from qstore.tasks.running.backlog import Backlog, parking_time
 from qstore.tasks.steps.interruptions import Park
 from qstore.worker.outcomes import Retry
+from qstore.worker.runtime import Runtime
 
 LONGEST_POSTPONEMENT = 5.0
 """The most seconds for which `StillWaiting` delays a call. A wake-up can have come while the worker had the message."""
+
+BACKOFF = 0.1
+"""Seconds for which a thread leaves the backlog of a paused task to the worker that parks it in batches."""
 
 
 class StillWaiting(Retry):
@@ -54,6 +58,11 @@ class PausedTasks:
             raise StillWaiting(min(left, LONGEST_POSTPONEMENT), count=False)
         seconds = until_deadline(parking_time(), time_left)
         raise Park(stores, call, row, seconds, partial(self._park_others, first=call, key=key))
+
+    def give_way(self, runtime: Runtime) -> None:
+        """After parking a call, pause if another worker is parking the backlog: single parkings would slow it down."""
+        if self._backlog is not None and self._backlog.has_missed_turn:
+            runtime.pause(BACKOFF)
 
     def _park_others(self, stores: CallStores, first: StoredCall, key: str) -> None:
         """After the `first` call, park those of its task that wait for the same limits, or are next in the queue."""

@@ -11,8 +11,8 @@ load_on_use(__name__)
 class NoSignal(Reject, QstoreError):
     """The timeout of `steps.wait` has passed without a signal.
 
-    Unless the task catches this error, its call becomes a dead letter at once. Each later run of the call raises it
-    again.
+    Unless the task catches this error, its call becomes a dead letter at once. A plain retry then waits again, unless
+    an undo or a cleanup step has run. If the task catches the error, each replay raises it again.
 
     Example:
         ```python

@@ -22,8 +22,8 @@ class Verdict(NamedTuple):
     """Whether the call is dead, even if the task has attempts left."""
     retries_step: bool = False
     """Whether a step is retried, even if the task has no attempts left."""
-    cleanup: str | None = None
-    """A step that has finished in the `except` or `finally` block of the error. Then the call is not retried."""
+    cleanup: cleanups.Cleanup | None = None
+    """A step that has finished after the error. Then the call is not retried."""
     warning_if_dead: str | None = None
     """The warning for the log, as the rest of a sentence about the call."""
 
