@@ -19,7 +19,6 @@ from pydantic import TypeAdapter
 from qstore.localkv import LocalKvRepository
 from qstore.localqueue import LocalQueueRepository
 from qstore.transport import Event, TransportRepository
-from qstore.transport.records import EventT
 
 __all__ = ["ManualClock", "TemporaryStores", "qstore_clock", "qstore_stores"]
 
@@ -87,7 +86,9 @@ class TemporaryStores:
     @overload
     def transport(self) -> TransportRepository[Event]: ...
     @overload
-    def transport(self, event_type: type[EventT] | TypeAdapter[EventT]) -> TransportRepository[EventT]: ...
+    def transport[EventT = Event](
+        self, event_type: type[EventT] | TypeAdapter[EventT]
+    ) -> TransportRepository[EventT]: ...
     def transport(self, event_type: Any = Event) -> Any:
         """Open the transport.
 

@@ -21,7 +21,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.15"
+          python-version-file: .python-version
       - run: python -m pip install -e '.[test]'
       - run: qstore demo
       - run: python -m pytest -n auto

@@ -36,7 +36,7 @@ class Cause(NamedTuple):
                 return None
             ref = fields["ref"]
             return cls(fields["by"], ref and str(ref))
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             return None
 
 

@@ -45,7 +45,7 @@ def apply(writable: Sequence[StoreLocation], action: Action, selection: Selectio
     try:
         with bar if console.is_terminal and action.in_bulk and selection.count else nullcontext():
             return actions.apply(writable, action, selection, lambda done, _: bar.update(line, completed=done))
-    except (Exception, KeyboardInterrupt):
+    except Exception, KeyboardInterrupt:
         done = int(bar.tasks[0].completed)
         if done:
             advice = f"To {action.verb} the others, run the command again."

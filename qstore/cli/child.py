@@ -14,8 +14,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import StrEnum, auto
-
-from typing_extensions import override
+from typing import override
 
 from qstore.cli.systems import ParentChannel, signal_main_thread, tie_programs_to_this_process
 from qstore.worker import AsyncWorker, Worker

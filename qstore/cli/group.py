@@ -3,11 +3,10 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import ModuleType
-from typing import Annotated, Any
+from typing import Annotated, Any, override
 
 import typer
 from typer.core import TyperGroup
-from typing_extensions import override
 
 from qstore import __version__
 from qstore.common.passwords import hide_passwords

@@ -8,8 +8,7 @@ import signal
 import sys
 import time
 from collections.abc import Iterator
-
-from typing_extensions import override
+from typing import override
 
 from qstore.cli.child import STOP_TIME, Report
 from qstore.cli.systems import ChildProcess

@@ -16,7 +16,7 @@ def plain_seconds(value: Any) -> Any:
         return plain_number(value)
     try:
         return float(value / type(value)(1, "s"))
-    except (TypeError, OverflowError):  # months and years have no fixed length
+    except TypeError, OverflowError:  # months and years have no fixed length
         return value
 
 

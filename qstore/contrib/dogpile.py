@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, cast
+from typing import Any, cast, override
 from weakref import finalize
 
 from dogpile.cache.api import (
@@ -14,7 +14,6 @@ from dogpile.cache.api import (
     Deserializer,
     SerializedReturnType,
 )
-from typing_extensions import override
 
 from qstore.contrib.keyspace import Keyspace
 from qstore.contrib.pickles import OUTDATED, note_outdated

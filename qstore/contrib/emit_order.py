@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from time import monotonic
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from sqlalchemy.exc import SQLAlchemyError
 
@@ -46,11 +46,9 @@ _UNKNOWN_OUTCOME = (
     " event. Emit it again only if it may arrive twice"
 )
 
-Event = TypeVar("Event", threading.Event, asyncio.Event)
-
 
 @dataclass(eq=False)
-class Place(Generic[Event]):
+class Place[Event: (threading.Event, asyncio.Event)]:
     """The place of one emit. `woken` is set when it has become the first of its line, or has left the line."""
 
     woken: Event
@@ -66,7 +64,7 @@ class Place(Generic[Event]):
 
 
 @dataclass(frozen=True)
-class _Batch(Generic[Event]):
+class _Batch[Event: (threading.Event, asyncio.Event)]:
     """The values of the first emit and of its `followers`."""
 
     values: list[bytes]
@@ -78,7 +76,7 @@ class _Batch(Generic[Event]):
 _current_place: ContextVar[Place[Any] | None] = ContextVar("qstore_emit_place", default=None)
 
 
-class _EmitLine(Generic[Event]):
+class _EmitLine[Event: (threading.Event, asyncio.Event)]:
     """The places of the running emits, oldest first."""
 
     def __init__(self, new_event: Callable[[], Event]) -> None:

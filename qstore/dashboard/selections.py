@@ -78,7 +78,7 @@ def decode(text: str) -> Selection:
         counted_at, rows = _ENCODED.validate_json(
             zlib.decompressobj().decompress(urlsafe_b64decode(text), _LONGEST_JSON)
         )
-    except (ValueError, zlib.error):
+    except ValueError, zlib.error:
         raise InvalidInput("calls", "expected the calls that a page has counted. Load that page again") from None
     selection = Selection(counted_at=counted_at)
     for queue, state, differences in rows:

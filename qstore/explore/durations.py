@@ -34,5 +34,5 @@ def format_time(epoch: float) -> str:
     """Format epoch seconds as a time in UTC."""
     try:
         return datetime.fromtimestamp(epoch, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return f"the epoch second {epoch:,.0f}"

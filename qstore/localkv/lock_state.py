@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator
 from contextvars import ContextVar, copy_context
 from secrets import token_hex
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 from sqlalchemy.exc import DBAPIError
@@ -44,8 +44,6 @@ LONGEST_WAIT_FOR_TURN = 5.0
 For example, a subclass of the repository can put the tenant into each key.
 """
 
-R = TypeVar("R")
-Turn = TypeVar("Turn", threading.Lock, asyncio.Lock)
 
 _polling_turns: WeakValueDictionary[object, Any] = WeakValueDictionary()
 
@@ -146,7 +144,7 @@ class Hold:
         """Whether the lock is renewed now if another lock is due."""
         return self._error is None and self.until_renewal() < self._ttl / 6
 
-    def as_owner(self, write: Callable[[], R]) -> R:
+    def as_owner[R](self, write: Callable[[], R]) -> R:
         """Run a write whose result is true if it has found a token, with the owner's context variables.
 
         A pool's listener can take the tenant from them. But a lock can outlast its request, whose variables then make
@@ -154,7 +152,7 @@ class Hold:
         """
         try:
             return self._context.copy().run(write)
-        except (QstoreError, DBAPIError):
+        except QstoreError, DBAPIError:
             raise
         except Exception:
             found = write()
@@ -166,7 +164,7 @@ class Hold:
         """As `as_owner`, for an async write."""
         try:
             return await self._context.copy().run(lambda: run_in_background(write()))
-        except (QstoreError, DBAPIError):
+        except QstoreError, DBAPIError:
             raise
         except Exception:
             has_token = await write()
@@ -304,7 +302,9 @@ class BaseLock:
         operations = OPERATIONS[engine_behind(self._kv).name]
         return read_in(self._kv, operations.current_schema)
 
-    def _polling_turn(self, new_turn: Turn, schema: str, loop: asyncio.AbstractEventLoop | None = None) -> Turn:
+    def _polling_turn[Turn: (threading.Lock, asyncio.Lock)](
+        self, new_turn: Turn, schema: str, loop: asyncio.AbstractEventLoop | None = None
+    ) -> Turn:
         """Return the mutex that lets only one waiter for this key poll, in this process or event loop.
 
         If all waiters polled, they would fill the application's pool, and the owner would have to queue behind them.

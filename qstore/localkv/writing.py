@@ -8,7 +8,7 @@ needs no query first. The column `version` decides, and not the marker: a native
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from sqlalchemy import Engine, Pool
@@ -21,8 +21,6 @@ from qstore.formats.naming import Names
 from qstore.localkv.interface import LocalKvOperations, OtherFormat
 from qstore.localkv.tokens import read_token
 
-R = TypeVar("R")
-
 MIGRATION = (
     'Run `qstore migrate upgrade PLACE --to localkv.v2`, or call qstore.migrate.upgrade(engine, to="localkv.v2").'
     ' If your application\'s revisions have created the store, pass formats=["localkv.v2"] to mount(), and run'
@@ -33,7 +31,9 @@ _versioned: dict[Names, WeakSet[Pool]] = {}
 """For each store, the databases in which it had versions at its last write. The copies of an engine share its pool."""
 
 
-def write(tx: Transaction, engine: Engine, operations: LocalKvOperations, operation: Callable[..., R], *args: Any) -> R:
+def write[R](
+    tx: Transaction, engine: Engine, operations: LocalKvOperations, operation: Callable[..., R], *args: Any
+) -> R:
     """Run an operation that takes `is_v2`. If it finds the other format, run it again."""
     is_v2 = engine.pool in _versioned.get(tx.context.names, ()) if _versioned else False
     try:

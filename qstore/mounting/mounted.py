@@ -28,7 +28,6 @@ from qstore.queues.repository import Deletions
 from qstore.repository import AsyncRepository
 from qstore.stores import ACTIVITY, ALL_STORES, LOCALKV, LOCALQUEUE, TRANSPORT, Store
 from qstore.transport import AsyncTransportRepository, Event, TransportRepository
-from qstore.transport.records import EventT
 
 SYNC_BINDS = (Session, Connection, Engine, scoped_session, sessionmaker)
 
@@ -138,7 +137,7 @@ class MountedStores:
         self, bind: Bind, *, name: str | None = None, clock: Clock | None = None
     ) -> TransportRepository[Event]: ...
     @overload
-    def transport(
+    def transport[EventT = Event](
         self,
         bind: Bind,
         *,
@@ -151,7 +150,7 @@ class MountedStores:
         self, bind: AsyncBind, *, name: str | None = None, clock: Clock | None = None
     ) -> AsyncTransportRepository[Event]: ...
     @overload
-    def transport(
+    def transport[EventT = Event](
         self,
         bind: AsyncBind,
         *,
@@ -241,7 +240,7 @@ class MountedStores:
         """Create a repository or, for an async bind, its async twin."""
         try:
             context = self._contexts[kind.format.store, name]
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             context = None
         context = context or self._find_context(kind.name, name)
         if clock is not None:

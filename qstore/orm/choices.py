@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, override
 
 from sqlalchemy import Text
 from sqlalchemy.sql import operators
-from typing_extensions import override
 
 from qstore.errors import InvalidInput, short_repr
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from datetime import UTC, date, datetime, time, timedelta
 from math import floor
-from typing import Any
+from typing import Any, override
 
 from sqlalchemy import (
     BinaryExpression,
@@ -30,7 +30,6 @@ from sqlalchemy import (
 from sqlalchemy.ext.hybrid import hybrid_property
 from sqlalchemy.sql import operators
 from sqlalchemy.sql.operators import OperatorType
-from typing_extensions import override
 
 from qstore.common.clock import EPOCH, utc
 from qstore.orm import mysql

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Generic
-
-from typing_extensions import TypeVar
-
-PayloadT = TypeVar("PayloadT", default=Any)
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
-class QueuedMessage(Generic[PayloadT]):
+class QueuedMessage[PayloadT = Any]:
     """A message in a queue, as `peek` has found it.
 
     Attributes:

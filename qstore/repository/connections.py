@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import copy
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from sqlalchemy import ClauseElement, Connection, Engine
 
@@ -24,8 +24,6 @@ from qstore.backends.sqlite.driver_thread import AiosqliteThreadDatabase
 from qstore.backends.sqlite.probe import on_turso
 from qstore.compat.sqlalchemy.greenlets import greenlet_spawn
 from qstore.repository.base import AsyncRepository, Repository
-
-AnyRepository = TypeVar("AnyRepository", bound="Repository[Any] | AsyncRepository")
 
 Join = Callable[[Any], Any]
 """A function that takes a repository, and returns a sync repository of the same store in one given transaction."""
@@ -66,7 +64,9 @@ def write_to_store(repository: Repository[Any] | AsyncRepository) -> ClauseEleme
     return _sync_of(repository)._context.write_to_store
 
 
-def with_dedicated_pool(repository: AnyRepository, *, shared_with: AnyRepository | None = None) -> AnyRepository:
+def with_dedicated_pool[AnyRepository: Repository[Any] | AsyncRepository](
+    repository: AnyRepository, *, shared_with: AnyRepository | None = None
+) -> AnyRepository:
     """Return a copy of a repository that has its own pool, so that it never waits for the application's connections.
 
     The copy connects at its first call. Closing it closes only its own connections. To share one pool between several
@@ -100,7 +100,9 @@ def with_dedicated_pool(repository: AnyRepository, *, shared_with: AnyRepository
     return copied
 
 
-def on_engine(repository: AnyRepository, engine: Engine) -> AnyRepository:
+def on_engine[AnyRepository: Repository[Any] | AsyncRepository](
+    repository: AnyRepository, engine: Engine
+) -> AnyRepository:
     """Return a copy of a repository on an engine that only qstore uses. Closing the copy closes no connection."""
     sync = copy(_sync_of(repository))
     context = sync._database.context
@@ -130,7 +132,9 @@ def on_connection(repository: Repository[Any] | AsyncRepository, connection: Con
     return sync
 
 
-def followed_by(repository: AnyRepository, then: Callable[[Transaction], object]) -> AnyRepository:
+def followed_by[AnyRepository: Repository[Any] | AsyncRepository](
+    repository: AnyRepository, then: Callable[[Transaction], object]
+) -> AnyRepository:
     """Return a copy of a repository on an engine that calls `then` with the transaction after each write.
 
     `then` runs before the commit, and can write to other stores with `in_transaction_of`. On SQLite, it may run in
@@ -139,12 +143,16 @@ def followed_by(repository: AnyRepository, then: Callable[[Transaction], object]
     return _on_database(repository, AfterWriteDatabase(_sync_of(repository)._database, then))
 
 
-def preceded_by(repository: AnyRepository, first: Callable[[Transaction], object]) -> AnyRepository:
+def preceded_by[AnyRepository: Repository[Any] | AsyncRepository](
+    repository: AnyRepository, first: Callable[[Transaction], object]
+) -> AnyRepository:
     """As `followed_by`, but the function runs before each write."""
     return _on_database(repository, BeforeWriteDatabase(_sync_of(repository)._database, first))
 
 
-def _on_database(repository: AnyRepository, database: Database) -> AnyRepository:
+def _on_database[AnyRepository: Repository[Any] | AsyncRepository](
+    repository: AnyRepository, database: Database
+) -> AnyRepository:
     sync = copy(_sync_of(repository))
     sync._database = database
     if not isinstance(repository, AsyncRepository):

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Generator
 from inspect import isawaitable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
-R = TypeVar("R")
-
-Operations = Generator[Any, Any, R]
+type Operations[R] = Generator[Any, Any, R]
 """A generator that yields what each operation returns, and gets its result back: `value = yield kv.get(key)`."""
 
 
-def in_sequence(operations: Operations[R]) -> R:
+def in_sequence[R](operations: Operations[R]) -> R:
     """Run a generator to its end. On an async database, this returns an awaitable, as a single operation does."""
     returned = None
     while not isawaitable(returned):
@@ -23,7 +21,7 @@ def in_sequence(operations: Operations[R]) -> R:
     return cast(R, _await_each(operations, returned))
 
 
-async def await_sequence(operations: Operations[R]) -> R:
+async def await_sequence[R](operations: Operations[R]) -> R:
     """As `in_sequence`, on an async database. The result is awaitable even if the generator runs no operation."""
     try:
         first = next(operations)
@@ -32,7 +30,7 @@ async def await_sequence(operations: Operations[R]) -> R:
     return await _await_each(operations, first)
 
 
-async def _await_each(operations: Operations[R], returned: Awaitable[Any]) -> R:
+async def _await_each[R](operations: Operations[R], returned: Awaitable[Any]) -> R:
     while True:
         try:
             try:

@@ -12,7 +12,7 @@ import os
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from sqlalchemy import Engine, Pool, QueuePool, event
@@ -24,8 +24,6 @@ from qstore.compat.sqlalchemy.greenlets import greenlet_spawn
 from qstore.compat.sqlalchemy.pools import original_engine
 from qstore.repository.base import AsyncRepository, Repository
 from qstore.repository.connections import engine_behind, needs_dedicated_pool, on_engine
-
-R = TypeVar("R")
 
 MOST_CONNECTIONS = 3
 
@@ -98,7 +96,7 @@ class PoolShare:
             self._kept_open = _pool_of(engine_behind(self._repository))
             self._kept_open.users.add(self)
 
-    def run(self, operation: Callable[[Any], R], *, is_last: bool = False) -> R:
+    def run[R](self, operation: Callable[[Any], R], *, is_last: bool = False) -> R:
         """Wait for a free connection, and call `operation` with the sync repository for one write."""
         if not self._needs_pool:
             return operation(self._repository)
@@ -118,7 +116,7 @@ class PoolShare:
             if must_close:
                 turn.shared.pool.dispose()
 
-    async def run_async(self, operation: Callable[[Any], Awaitable[R]], *, is_last: bool = False) -> R:
+    async def run_async[R](self, operation: Callable[[Any], Awaitable[R]], *, is_last: bool = False) -> R:
         """As `run`, for an async repository."""
         if not self._needs_pool:
             return await operation(self._repository)

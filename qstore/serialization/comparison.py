@@ -7,11 +7,10 @@ from collections.abc import Iterable, Mapping, Set
 from dataclasses import fields, is_dataclass, replace
 from datetime import date, datetime, time
 from decimal import Decimal
-from typing import Any, Literal, TypeVar, get_args, get_origin
+from typing import Any, Literal, TypeVar, get_args, get_origin, is_typeddict
 from uuid import UUID
 
 from pydantic import BaseModel
-from typing_extensions import is_typeddict
 
 from qstore.serialization.losses import SECRETS, Loss
 from qstore.serialization.rows import converted_fields, is_table_model, plain_fields
@@ -32,7 +31,7 @@ def equal(sent: Any, arrived: Any) -> bool:
     """Compare with `==`. False for values that cannot be compared in this way, such as arrays and cycles."""
     try:
         return bool(sent == arrived)
-    except (ValueError, TypeError, ArithmeticError, RecursionError):
+    except ValueError, TypeError, ArithmeticError, RecursionError:
         return False
 
 

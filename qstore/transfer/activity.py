@@ -88,7 +88,7 @@ class QueueActivity:
                     return True
         return False
 
-    def rows(self, kind: ActivityTable) -> Generator[Row, None, None]:
+    def rows(self, kind: ActivityTable) -> Generator[Row]:
         """Yield the rows of a table, in the order of its key. A column that the store lacks is None."""
         stored = kind.at(self.store)
         columns = (
@@ -139,7 +139,7 @@ def has_signals(place: StoreLocation) -> bool:
     return False
 
 
-def activity_lines(parts: Iterable[QueueActivity]) -> Generator[Line, None, None]:
+def activity_lines(parts: Iterable[QueueActivity]) -> Generator[Line]:
     """Yield the rows of queues. Attempts keep their order in each activity store, and are merged by their times."""
     stores: dict[object, list[QueueActivity]] = {}
     for part in parts:

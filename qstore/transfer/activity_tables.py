@@ -87,7 +87,7 @@ class ActivityTable:
                     row[name] = utc(datetime.fromisoformat(value))
                 elif expected is float and type(value) is int:  # jq writes 1.0 as 1
                     row[name] = float(value)
-            except (ValueError, OverflowError):
+            except ValueError, OverflowError:
                 pass  # the value keeps its type, and is refused below
             if type(row[name]) is not expected and not (value is None and self.fields[name].nullable):
                 found = f"expected {expected.__name__} in {name}, found {short_repr(value)}"

@@ -8,15 +8,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import Context
-from typing import TypeVar
-
-R = TypeVar("R")
-
-EAGER_FACTORY = getattr(asyncio, "eager_task_factory", None)
-"""None before Python 3.12."""
 
 
-def start_task(work: Callable[[], Awaitable[R]], context: Context | None = None) -> asyncio.Task[R]:
+def start_task[R](work: Callable[[], Awaitable[R]], context: Context | None = None) -> asyncio.Task[R]:
     """Create an asyncio task from a greenlet. `work` begins in the event loop, even with an eager task factory."""
 
     async def run() -> R:
@@ -30,7 +24,7 @@ def start_task(work: Callable[[], Awaitable[R]], context: Context | None = None)
     return task
 
 
-def call_application(function: Callable[[], R]) -> R:
+def call_application[R](function: Callable[[], R]) -> R:
     """Call a function of the application that can create asyncio tasks, as with `asyncio.gather`.
 
     An eager task factory is switched off meanwhile, so that these tasks do not begin in the calling greenlet.
@@ -42,7 +36,7 @@ def call_application(function: Callable[[], R]) -> R:
     try:
         return function()
     finally:
-        loop.set_task_factory(EAGER_FACTORY)
+        loop.set_task_factory(asyncio.eager_task_factory)
 
 
 def _eager_loop() -> asyncio.AbstractEventLoop | None:
@@ -51,5 +45,5 @@ def _eager_loop() -> asyncio.AbstractEventLoop | None:
         loop = asyncio.get_running_loop()
     except RuntimeError:  # this thread has no event loop
         return None
-    is_eager = EAGER_FACTORY is not None and loop.get_task_factory() is EAGER_FACTORY
+    is_eager = loop.get_task_factory() is asyncio.eager_task_factory
     return loop if is_eager else None

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session
 
 from qstore.backends.writes import is_write_of_application
-from qstore.compat.sqlalchemy.events import listen
 from qstore.queues.reasons import with_advice
 from qstore.worker.outages import is_conflict, is_outage
 from qstore.worker.outcomes import LeaseLost, describe
@@ -42,7 +41,7 @@ class LastWrite:
         if not self.is_committed:
             return
         if connection not in _watched:  # in `before_cursor_execute`, the refusal would invalidate the connection
-            listen(connection, "before_execute", _check_statement)
+            event.listen(connection, "before_execute", _check_statement)
         _watched[connection] = self
 
     def check(self, statement: object) -> None:

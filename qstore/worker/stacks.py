@@ -9,11 +9,11 @@ import weakref
 from collections.abc import Iterator, Sequence
 from traceback import walk_stack
 from types import FrameType, FunctionType, TracebackType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from qstore.compat.sqlalchemy.greenlets import frame_in_greenlet
 
-Runner: TypeAlias = "int | weakref.ref[asyncio.Task[Any]]"
+type Runner = int | weakref.ref[asyncio.Task[Any]]
 """The id of a thread, or an asyncio task."""
 
 _IS_COPY = "__qstore_copy__"

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from qstore import StoreBusy, TransportRepository
 from tests.benchmarks.cycle import event_of
@@ -21,9 +21,6 @@ from tests.benchmarks.raw import EVENT, RawTransport
 from tests.support.processes import Ready, children
 
 __all__ = ["Turns", "lines", "ours", "raw"]
-
-C = TypeVar("C")
-T = TypeVar("T")
 
 
 class Turns(NamedTuple):
@@ -116,7 +113,7 @@ def raw(ready: Ready, path: str, number: int, seconds: float) -> Turns:
     return turns
 
 
-def _cycles(
+def _cycles[C](
     timed: _Timed,
     ready: Ready,
     seconds: float,
@@ -146,7 +143,7 @@ class _Timed:
     def going(self) -> bool:
         return time.monotonic() < self.until
 
-    def __call__(self, call: Callable[[], T]) -> T | None:
+    def __call__[T](self, call: Callable[[], T]) -> T | None:
         began = time.monotonic()
         try:
             result: T | None = call()

@@ -43,7 +43,7 @@ def test_the_code_has_each_file_and_folder_that_the_pages_for_contributors_name(
     assert [name for name in named if f"/{name}" not in paths] == []
 
 
-@pytest.mark.parametrize("library", ["sqlalchemy", "alembic", "pydantic", "typing-extensions", "pandas"])
+@pytest.mark.parametrize("library", ["sqlalchemy", "alembic", "pydantic", "pandas"])
 def test_ci_tests_the_oldest_supported_releases(library: str) -> None:
     [admitted] = re.findall(rf'"{library}>=([0-9.]+)', text_of(ROOT / "pyproject.toml"))
     [tried] = re.findall(rf"^{library}==([0-9.]+)$", text_of(ROOT / ".ci" / "oldest.txt"), re.MULTILINE)

@@ -1,7 +1,6 @@
 """The guards that keep a changed private name from breaking the application's own connections, and other quirks."""
 
 import asyncio
-from collections import deque
 from typing import Any
 
 import pytest
@@ -10,12 +9,10 @@ from sqlalchemy import create_engine, text
 
 from qstore import BackendUnsupported
 from qstore.backends.mysql import lost_connections
-from qstore.backends.postgresql.listener import Listener
-from qstore.backends.postgresql.notifier import QUEUES
 from qstore.compat import drivers
 from qstore.compat.sqlalchemy import isolation_levels
 from qstore.compat.sqlalchemy.greenlets import await_only, frame_in_greenlet, greenlet_spawn
-from tests.support import mysql, postgres
+from tests.support import mysql
 
 
 def test_if_the_pools_have_changed_the_guard_is_refused_before_it_changes_a_dialect(monkeypatch):
@@ -49,22 +46,3 @@ def test_the_frame_of_sync_code_is_found_behind_greenlet_spawn():
     with pytest.raises(StopIteration):
         coroutine.send(None)
     assert frame is not None
-
-
-def notify_listener(url, driver):
-    """Let a listener's connection receive a notification during a statement. Return whether the listener noted it."""
-    listener = Listener(create_engine(url.set(drivername="postgresql+psycopg")))
-    listener._driver = driver
-    driver.add_notify_handler(listener._on_psycopg_notification)
-    driver.execute(f"LISTEN {QUEUES.name}")
-    driver.execute(f"NOTIFY {QUEUES.name}")
-    return listener._of_queues.has_news
-
-
-@pytest.mark.postgresql
-def test_a_listener_leaves_no_notification_in_the_backlog_of_psycopg(url):
-    with postgres.connect(url) as driver:
-        driver._notifies_backlog = deque()
-        driver.add_notify_handler(driver._notifies_backlog.append)  # as psycopg 3.2.4 to 3.2.9 do
-        assert notify_listener(url, driver)
-        assert not driver._notifies_backlog

@@ -1,7 +1,6 @@
 """Each private or undocumented name that `qstore/compat/` uses exists in the installed version of its package."""
 
 import asyncio
-import platform
 from importlib.metadata import version
 from importlib.util import find_spec
 from types import CodeType
@@ -21,12 +20,10 @@ NAMES = {
         *("MigrationStep", "downgrade_from_script", "info", "upgrade_from_script"),
     ],
     "alembic.script.base": ["revision_map"],
-    "asyncio.coroutines": ["_is_coroutine"],
     "asyncpg.connection": ["_transport"],
     "cachelib.base": ["_normalize_timeout"],
     "flask_sqlalchemy.session": ["_db"],
     "mariadb.connections": ["_closed", "_get_socket"],
-    "psycopg._connection_base": ["_notifies_backlog"],
     "psycopg.connection": ["wait"],
     "psycopg.errors": ["error_from_result"],
     "psycopg.generators": ["execute"],
@@ -38,7 +35,6 @@ NAMES = {
     "sqlalchemy.dialects.sqlite.dml": ["update_values_to_set"],
     "sqlalchemy.engine.base": ["OptionEngine", "_previous_nested", "_proxied", "_savepoint", "dispatch"],
     "sqlalchemy.engine.default": ["_set_connection_characteristics", "compiled_parameters"],
-    "sqlalchemy.event.registry": ["_EventKey"],
     "sqlalchemy.orm.mapper": ["_compiled_cache", "parentmapper"],
     "sqlalchemy.orm.persistence": ["compiled_cache"],
     "sqlalchemy.orm.session": ["_connections", "_flushing", "_trans_context_manager", "dispatch"],
@@ -61,8 +57,6 @@ NAMES = {
 
 ONLY_IN = {
     "_handled_by_sentry": ("sentry-sdk", ">=3"),
-    "_is_coroutine": ("python", "<3.12"),
-    "_notifies_backlog": ("psycopg", ">=3.2.4"),
     "_ordered_values": ("sqlalchemy", "<2.1"),
     "_thread": ("aiosqlite", ">=0.22"),
     "await_": ("sqlalchemy", ">=2.1"),
@@ -86,8 +80,7 @@ def is_expected(name):
     if name not in ONLY_IN:
         return True
     package, versions = ONLY_IN[name]
-    installed = platform.python_version() if package == "python" else version(package)
-    return installed in SpecifierSet(versions)
+    return version(package) in SpecifierSet(versions)
 
 
 @pytest.mark.slow

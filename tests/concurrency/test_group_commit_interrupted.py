@@ -6,7 +6,6 @@ import ctypes
 import gc
 import signal
 import sqlite3
-import sys
 import threading
 import time
 import warnings
@@ -41,7 +40,7 @@ class Interrupted(Exception):
 
 @pytest.fixture
 def connections_may_be_collected() -> Iterator[None]:
-    """Accept that the garbage collector closes a connection, which Python 3.13 reports.
+    """Accept that the garbage collector closes a connection, which Python reports.
 
     If the exception comes right after a caller has taken an idle connection, no `finally` block can give it back.
     """
@@ -94,24 +93,7 @@ def test_exceptions_from_signal_handlers_reach_the_main_thread_and_no_write_is_l
     assert repository.put("after", b"v")
 
 
-@pytest.fixture
-def new_threads_may_be_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Accept that Python 3.11 can raise a caller's exception in the thread that this caller has just started.
-
-    The new thread has the caller's id until it runs. It ends before its first statement, and qstore starts another one.
-    """
-    report = sys.unraisablehook
-
-    def report_others(unraisable: Any) -> None:
-        where = unraisable.exc_traceback
-        if unraisable.exc_type is not Interrupted or where.tb_lineno != where.tb_frame.f_code.co_firstlineno:
-            report(unraisable)
-
-    if sys.version_info < (3, 12):
-        monkeypatch.setattr(sys, "unraisablehook", report_others)
-
-
-@pytest.mark.usefixtures("connections_may_be_collected", "new_threads_may_be_interrupted")
+@pytest.mark.usefixtures("connections_may_be_collected")
 def test_exceptions_raised_in_worker_threads_stop_no_other_thread(kv: Store) -> None:
     """Task queues enforce their time limits in this way."""
     repository = LocalKvRepository(kv.engine)

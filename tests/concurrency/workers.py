@@ -10,14 +10,12 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from qstore import LocalKvRepository, LocalQueueRepository, StaleLease, StoreBusy, TransportRepository
 from tests.concurrency.ledger import Ledger
 from tests.support.processes import Ready
 from tests.support.reference import ReferenceLocalKv, ReferenceLocalQueue, ReferenceTransport
-
-T = TypeVar("T")
 
 LEASE = 60.0
 """Longer than any test.
@@ -138,7 +136,7 @@ def put_worker(ready: Ready, kind: str, directory: Path, barrier: Any, keys: lis
     return won
 
 
-def again_while_busy(call: Callable[[], T]) -> T:
+def again_while_busy[T](call: Callable[[], T]) -> T:
     """Repeat a call while the store is busy. On a busy machine, the wait for the write lock can time out."""
     for _ in range(10):
         began = time.monotonic()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-import sys
 from contextlib import asynccontextmanager, closing
 from threading import Event
 
@@ -18,7 +17,7 @@ from qstore import FormatError, StaleReceipt, StoreBusy, mount
 from qstore.activity.records import Attempt
 from qstore.repository.connections import followed_by, in_transaction_of, with_dedicated_pool
 
-SETTINGS = [{}, {"isolation_level": None}, *([{"autocommit": False}] if sys.version_info >= (3, 12) else [])]
+SETTINGS = [{}, {"isolation_level": None}, {"autocommit": False}]
 
 
 @asynccontextmanager

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
-import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -170,7 +169,6 @@ def test_looks_do_not_use_the_row_factory_of_the_application(path: Path, driver:
 
 
 @each_driver
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="the driver has no autocommit attribute before Python 3.12")
 @pytest.mark.parametrize("check_same_thread", [False, True])
 def test_watcher_holds_no_lock_between_its_polls_without_autocommit(
     path: Path, driver: str, check_same_thread: bool, monkeypatch: pytest.MonkeyPatch

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from time import sleep
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -23,7 +23,6 @@ from tests.support.events import drained, event
 
 pytestmark = pytest.mark.slow
 
-R = TypeVar("R")
 
 each_write = pytest.mark.parametrize("write", WRITES)
 each_timed_write = pytest.mark.parametrize("write", [write for write in WRITES if write not in WRITES_WITHOUT_CLOCK])
@@ -244,7 +243,7 @@ def test_threads_can_share_one_localkv(shared_backend: Backend) -> None:
     assert len(kv.scan_prefix("").items) == 80
 
 
-def _retry_while_busy(call: Callable[..., R], *arguments: Any) -> R:
+def _retry_while_busy[R](call: Callable[..., R], *arguments: Any) -> R:
     """Repeat a call until the store is not busy."""
     while True:
         with suppress(StoreBusy):

@@ -150,7 +150,7 @@ def test_calls_are_woken_again_after_no_thread_could_be_started_during_a_fork(
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*was deleted while still open:ResourceWarning")  # from psycopg
-@pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")  # from sqlite3, since Python 3.13
+@pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")  # from sqlite3
 @pytest.mark.parametrize("target", ["file", on_postgresql("server")])
 def test_store_that_is_dropped_after_waiting_is_collected(
     target: str, tmp_path: Path, request: pytest.FixtureRequest

@@ -97,5 +97,5 @@ FLAGS = {"strict", "create", "portable", "if_not_exists", "read_only", "drop_dat
 def has_bool(value: Any) -> bool:
     try:
         return isinstance(bool(value), bool)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False

@@ -9,11 +9,9 @@ import asyncio
 import logging
 import signal
 import sys
-import warnings
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from sqlalchemy.dialects.sqlite.aiosqlite import SQLiteDialect_aiosqlite
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from qstore import AsyncTransportRepository, Naming, migrate
@@ -37,11 +35,6 @@ async def host(directory: str) -> Store:
 
 async def session(directory: str) -> Store:
     await host(directory)
-    if (
-        not SQLiteDialect_aiosqlite.has_terminate
-    ):  # before 2.0.46, SQLAlchemy prints a warning if a connection stays open
-        warnings.filterwarnings("ignore", "The garbage collector is trying to clean up non-checked-in connection")
-        logging.getLogger("sqlalchemy.pool").setLevel(logging.CRITICAL)
     joined = AsyncSession(KEPT[-1])
     KEPT.append(joined)
     return AsyncTransportRepository(joined, event_type=str, naming=MOUNTED)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -70,12 +69,9 @@ MODES: dict[str, Mode] = {
     "isolation_level=IMMEDIATE": Mode(lambda path: host_engine(path, connect_args={"isolation_level": "IMMEDIATE"})),
     "AUTOCOMMIT": Mode(lambda path: host_engine(path, isolation_level="AUTOCOMMIT"), commits_at_once=True),
     "open_engine": Mode(open_engine),
+    "autocommit=False": Mode(lambda path: host_engine(path, connect_args={"autocommit": False}), snapshots=True),
+    "autocommit=False, listener": Mode(attribute_engine, snapshots=True),
 }
-if sys.version_info >= (3, 12):
-    MODES |= {
-        "autocommit=False": Mode(lambda path: host_engine(path, connect_args={"autocommit": False}), snapshots=True),
-        "autocommit=False, listener": Mode(attribute_engine, snapshots=True),
-    }
 TRANSACTIONAL = [name for name, mode in MODES.items() if not mode.commits_at_once]
 
 BINDS: dict[str, Callable[[Engine], Any]] = {"Session": Session, "Connection": lambda engine: engine.connect()}

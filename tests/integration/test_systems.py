@@ -30,7 +30,7 @@ from tests.support.systems import IS_WINDOWS, only_windows
 NAME = "Łukasz 山田"
 
 TICK = 1 / 64
-"""Seconds between two changes of Python's clocks on Windows, before Python 3.13."""
+"""Seconds between two changes of a coarse clock."""
 
 
 def run_in_default_loop(coroutine):
@@ -165,20 +165,6 @@ def test_order_holds_while_the_clock_stands_still(backend, clock):
         lease = transport.claim("worker", 5)
         assert lease.event.kind == str(number)
         transport.ack(lease)
-
-
-@only_windows
-@pytest.mark.skipif(sys.version_info >= (3, 13), reason="Python's own clock is precise")
-def test_groups_take_turns_although_the_clock_of_python_is_coarse(tmp_path, monkeypatch):
-    precise = time.time
-    monkeypatch.setattr(time, "time", lambda: precise() // TICK * TICK)
-    with qstore.TransportRepository.open(tmp_path, durability="normal") as transport:
-        transport.publish_many((group, Event(kind="k")) for group in "abc" for _ in range(30))
-        groups = []
-        while lease := transport.claim("worker", 60):
-            groups.append(lease.group_id)
-            transport.ack(lease)
-    assert "".join(groups) == "abc" * 30
 
 
 def test_key_and_lease_expire_at_the_first_tick_after_their_time(backend, clock):

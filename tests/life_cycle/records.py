@@ -32,7 +32,7 @@ class Record:
     until: float = math.inf
     late_values: list[Any] = field(default_factory=list)
     """Those of signals after the timeout, and before the next run. The call can get one."""
-    calls: Sequence["Call"] = ()
+    calls: Sequence[Call] = ()
     """The list of `wait_for`."""
     failures: int | None = None
     """The failed attempts of a step with options, until its error is kept."""
@@ -40,7 +40,7 @@ class Record:
     """The step has options, and no attempt left."""
     is_handled: bool = False
     """The task has begun a step while it handled the error."""
-    child: "Call | None" = None
+    child: Call | None = None
     """The call whose ref the step has returned."""
 
     @property
@@ -77,16 +77,16 @@ class Call:
     """The key, also afterwards."""
     was_deleted: bool = False
     """Whether a deletion has cancelled the call."""
-    newer: "Call | None" = None
+    newer: Call | None = None
     """Another call, to which a later send with `replace=True` has gone."""
-    successor: "Call | None" = None
+    successor: Call | None = None
     """The newer call for which this one was cancelled."""
-    sent_by: "Call | None" = None
-    needs_success_of: Sequence["Call"] = ()
+    sent_by: Call | None = None
+    needs_success_of: Sequence[Call] = ()
     """The list of a plain `after=`."""
-    listed: Sequence["Call"] = ()
+    listed: Sequence[Call] = ()
     """The list of `after=` or of `wait_for`, until the next run."""
-    awaited: set["Call"] = field(default_factory=set)
+    awaited: set[Call] = field(default_factory=set)
     """The listed calls that have held it back without a break."""
     despite_dead: bool = False
     despite_cancelled: bool = True
@@ -144,7 +144,7 @@ class Call:
         return self.state in ENDS
 
     @property
-    def outcome(self) -> "Call":
+    def outcome(self) -> Call:
         """The call whose end counts for the calls that wait for this one."""
         return self if self.successor is None else self.successor.outcome
 
@@ -192,10 +192,10 @@ class Call:
         owner = self.arguments.get("owner", "ada")
         return {(each.name or self.task.name, each.by and owner): each for each in self.task.options.get("limit", ())}
 
-    def shares_limit(self, other: "Call") -> bool:
+    def shares_limit(self, other: Call) -> bool:
         return not self.limits.keys().isdisjoint(other.limits)
 
-    def shares_group(self, other: "Call") -> bool:
+    def shares_group(self, other: Call) -> bool:
         return self.group is not None and self.group == other.group
 
     @property
@@ -217,13 +217,13 @@ class Call:
         return bool(self.listed) or any(each.calls for each in self.steps.values())
 
     @property
-    def failures(self) -> list["Call"]:
+    def failures(self) -> list[Call]:
         return [each for each in self.listed if each.state in ("cancelled", "expired")]
 
-    def holds_back(self, other: "Call") -> bool:
+    def holds_back(self, other: Call) -> bool:
         return self.is_live or (self.state == "dead" and not other.despite_dead)
 
-    def wait_for(self, calls: Sequence["Call"], *, despite_dead: bool = False) -> None:
+    def wait_for(self, calls: Sequence[Call], *, despite_dead: bool = False) -> None:
         self.listed, self.awaited, self.despite_dead, self.was_free = calls, set(calls), despite_dead, False
         self.look_at_list()
 

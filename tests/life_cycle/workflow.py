@@ -3,12 +3,10 @@
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import qstore
 from qstore import steps
-
-T = TypeVar("T")
 
 RETRY_DELAY = 30
 """The delay of `Retry`."""
@@ -132,7 +130,7 @@ def brief(name: str, text: str) -> str:
     return " ".join([name, *re.findall(r"[a-z]+:\d+", text)])
 
 
-def complete(coroutine: Coroutine[Any, Any, T]) -> T:
+def complete[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that needs no event loop."""
     try:
         coroutine.send(None)

@@ -43,7 +43,7 @@ def commit(sessions, function, *args):
         try:
             with sessions.begin() as session:
                 return function(session, *args)
-        except (StoreBusy, DBAPIError):
+        except StoreBusy, DBAPIError:
             time.sleep(0.1)
 
 

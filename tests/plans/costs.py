@@ -2,7 +2,7 @@
 
     statements  that SQLite runs; a trigger counts as one statement, and so does each of its steps
     pages       that it writes to the WAL
-    calls       of Python and C functions, with Python 3.11
+    calls       of Python and C functions, with Python 3.15
 
 If a change of the costs is intended, run `python -m tests.plans.costs > tests/plans/costs.txt`.
 """

@@ -3,13 +3,10 @@
 import multiprocessing
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
-from typing import TypeVar
 
 from tests.support.sweeps import fix_sweeps
 
-R = TypeVar("R")
 
-
-def in_fresh_process(function: Callable[..., R], *arguments: object) -> R:
+def in_fresh_process[R](function: Callable[..., R], *arguments: object) -> R:
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), initializer=fix_sweeps) as executor:
         return executor.submit(function, *arguments).result()

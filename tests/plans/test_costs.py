@@ -45,7 +45,7 @@ def test_operation_runs_and_writes_no_more_than_in_the_costs_file(found: dict[st
     }, HOW
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the number of calls depends on the Python version")
+@pytest.mark.skipif(sys.version_info[:2] != (3, 15), reason="the number of calls depends on the Python version")
 def test_operation_makes_hardly_more_calls_than_in_the_costs_file(found: dict[str, Cost]) -> None:
     more = {name: cost.calls for name, cost in found.items() if cost.calls > costs.written()[name].calls * SLACK}
     assert not more, HOW

@@ -11,8 +11,8 @@ from tests.support import postgres
 pytestmark = [pytest.mark.postgresql, pytest.mark.slow]
 
 
-MOST_CALLS = {"empty task": 150, "task with a row": 354}
-"""The counts of 0.12.0, with the oldest libraries."""
+MOST_CALLS = {"empty task": 161, "task with a row": 361}
+"""The counts of 0.15.0, with the oldest libraries."""
 
 SLACK = 1.1
 """The versions of the libraries differ, and so does the number of times that the worker's threads wake each other."""
@@ -27,7 +27,7 @@ def found():
     postgres.drop(url)
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the number of calls depends on the Python version")
+@pytest.mark.skipif(sys.version_info[:2] != (3, 15), reason="the number of calls depends on the Python version")
 @pytest.mark.parametrize("work", MOST_CALLS)
 def test_a_task_makes_hardly_more_calls_than_it_did(found, work):
     assert MOST_CALLS[work] / 2 < sum(found[work].values()) <= MOST_CALLS[work] * SLACK

@@ -55,7 +55,7 @@ class Application:
         self.sessions = sessionmaker(engine)
         self.calls: list[Any] = []
 
-    def next_release(self) -> "Application":
+    def next_release(self) -> Application:
         """Return an application on the same database that has no tasks yet."""
         return Application(self.engine, self.clock, is_async=self.is_async)
 

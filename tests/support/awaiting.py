@@ -7,9 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import wraps
 from threading import Thread
-from typing import Any, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, cast
 
 
 class EventLoop:
@@ -21,7 +19,7 @@ class EventLoop:
         self._thread = Thread(target=self._run, name="event loop", daemon=True)
         self._thread.start()
 
-    def run(self, work: Awaitable[T]) -> T:
+    def run[T](self, work: Awaitable[T]) -> T:
         """Run an awaitable in the loop and return its result. Any thread can call this."""
         return asyncio.run_coroutine_threadsafe(_awaited(work), self._loop).result()
 
@@ -71,7 +69,7 @@ class EventLoop:
 
         return call
 
-    def _iterated(self, results: AsyncIterator[T]) -> Iterator[T]:
+    def _iterated[T](self, results: AsyncIterator[T]) -> Iterator[T]:
         while True:
             try:
                 yield self.run(anext(results))
@@ -84,7 +82,7 @@ async def _call(method: Callable[..., Any], args: Any, kwargs: Any) -> Any:
     return await result if isinstance(result, Awaitable) else result
 
 
-async def _awaited(work: Awaitable[T]) -> T:
+async def _awaited[T](work: Awaitable[T]) -> T:
     return await work
 
 

@@ -557,7 +557,7 @@ class MySQLServerBackend(Backend):
         with self._connection.cursor() as cursor:
             cursor.execute(rendered, values)
             names = [column[0] for column in cursor.description or ()]
-            return [tuple(map(_decode_group_id, names, row)) for row in cursor.fetchall()]
+            return [tuple(map(_decode_group_id, names, row, strict=True)) for row in cursor.fetchall()]
 
     def by_hand(self, store: str, statement: str, *values: Any) -> None:
         self.sql(store, statement, *values)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from sqlalchemy import URL, Engine, create_engine
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -13,8 +12,6 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from tests.support import mysql, postgres
 
 __all__ = ["async_url", "empty_database", "for_worker"]
-
-E = TypeVar("E", Engine, AsyncEngine)
 
 
 @contextmanager
@@ -43,7 +40,7 @@ def async_url(url: URL) -> URL:
     return url.set(drivername="sqlite+aiosqlite" if url.get_backend_name() == "sqlite" else "postgresql+asyncpg")
 
 
-def for_worker(engine: E) -> E:
+def for_worker[E: (Engine, AsyncEngine)](engine: E) -> E:
     """Return the engine for a worker's sessions, which on MySQL is READ COMMITTED unless the test has set a level."""
     if engine.name != "mysql" or "isolation_level" in engine.get_execution_options():
         return engine

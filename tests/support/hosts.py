@@ -10,19 +10,16 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, override
 
 from sqlalchemy import Connection, Engine, create_engine, event, text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
-from typing_extensions import override
 
 from qstore import open_async_engine, open_engine
 from tests.support.awaiting import EventLoop
 from tests.support.backends import MOUNTED, TWINS, AsyncHostBackend, Backend, HostBackend
 from tests.support.twins import KINDS
-
-T = TypeVar("T")
 
 PLAIN = "SQLAlchemy's defaults"
 RECIPE = "BEGIN recipe"
@@ -84,7 +81,7 @@ class Host(Backend):
         """Begin a savepoint in the application's transaction."""
 
     @abstractmethod
-    def elsewhere(self, look: Callable[[Connection], T]) -> T:
+    def elsewhere[T](self, look: Callable[[Connection], T]) -> T:
         """Call a function with another connection of the application's engine."""
 
     def order(self, name: str) -> None:
@@ -121,7 +118,7 @@ class SyncHost(Host, HostBackend):
         return savepoint
 
     @override
-    def elsewhere(self, look: Callable[[Connection], T]) -> T:
+    def elsewhere[T](self, look: Callable[[Connection], T]) -> T:
         with self.engine.connect() as connection:
             return look(connection)
 
@@ -151,7 +148,7 @@ class AsyncHost(Host, AsyncHostBackend):
         return _AsyncSavepoint(self.loop, self.bind.begin_nested())
 
     @override
-    def elsewhere(self, look: Callable[[Connection], T]) -> T:
+    def elsewhere[T](self, look: Callable[[Connection], T]) -> T:
         async def looked() -> T:
             async with self._async_engine("host").connect() as connection:
                 return await connection.run_sync(look)

@@ -7,12 +7,9 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from qstore import LocalKvRepository, LocalQueueRepository, QstoreError, StoreBusy, TransportRepository
 from tests.support.processes import Ready
-
-T = TypeVar("T")
 
 IDLE = 20
 """After this number of claims that find nothing, a worker ends."""
@@ -101,7 +98,7 @@ def try_to_open(ready: Ready, path: Path, engine: str) -> str:
     return ""
 
 
-def _patiently(call: Callable[[], T]) -> T:
+def _patiently[T](call: Callable[[], T]) -> T:
     """Repeat a call while it raises StoreBusy."""
     while True:
         with suppress(StoreBusy):

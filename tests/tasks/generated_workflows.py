@@ -15,7 +15,7 @@ class Step(NamedTuple):
     error: type[Exception] = OSError
     failures: int = 0
     max_attempts: int | None = None
-    undo: "Step | None" = None
+    undo: Step | None = None
 
     def moment(self, name, attempt):
         return Moment("failing" if attempt <= self.failures else "finishing", name, attempt)

@@ -197,7 +197,7 @@ def test_a_renamed_failed_step_or_fallback_is_stopped_even_if_the_task_catches_t
     async def order(flow):
         try:
             await flow.run(names["card"], failing(app.calls, "card", OSError()))
-        except (OSError, qstore.Reject):
+        except OSError, qstore.Reject:
             await flow.run(names["invoice"], app.calls.append, "invoice")
         try:
             await flow.wait("payment", "paid", 0)

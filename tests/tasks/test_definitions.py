@@ -142,7 +142,7 @@ def test_a_lambda_in_a_comprehension_is_no_method(app: Application) -> None:
 def test_annotations_are_resolved_at_first_use_and_that_of_the_result_never(
     app: Application, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def later(number: int) -> "Context | None":
+    def later(number: int) -> Context | None:
         app.calls.append(number)
         return None
 
@@ -160,16 +160,16 @@ def test_each_way_to_ask_for_the_session(app: Application) -> None:
     def subclass(db: ShopSession, text: str) -> None:
         db.add(Note(text=text))
 
-    def quoted(db: "Session", text: str) -> None:
+    def quoted(db: Session, text: str) -> None:
         db.add(Note(text=text))
 
-    def only_for_the_checker(db: "orm.Session", text: str) -> None:
+    def only_for_the_checker(db: orm.Session, text: str) -> None:
         db.add(Note(text=text))
 
-    def renamed_for_the_checker(db: "CheckedSession", text: str) -> None:
+    def renamed_for_the_checker(db: CheckedSession, text: str) -> None:
         db.add(Note(text=text))
 
-    def named_at_will(session: "Database", text: str) -> None:
+    def named_at_will(session: Database, text: str) -> None:
         session.add(Note(text=text))
 
     def by_name(session, text):
@@ -203,7 +203,7 @@ def test_a_decorated_function_keeps_its_signature(app: Application) -> None:
 
     @app.task()
     @logged
-    def write(session: "ShopSession", text: "str") -> None:
+    def write(session: ShopSession, text: str) -> None:
         session.add(Note(text=text))
 
     write.send(app.engine, "a")

@@ -16,7 +16,6 @@ from tests.support.workflows import state_of
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
 def test_a_worker_runs_and_cancels_tasks_with_the_eager_task_factory(app, time_out):
     @app.tasks.task(atomic=False, max_attempts=1)
     async def hang() -> None:
@@ -40,7 +39,6 @@ def test_a_worker_runs_and_cancels_tasks_with_the_eager_task_factory(app, time_o
     assert (app.calls, state_of(app, sent)) == (["step", "cancelled"], "dead")
 
 
-@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
 def test_sync_functions_can_start_queries_in_eager_tasks(app):
     started = []
 

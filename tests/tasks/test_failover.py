@@ -89,7 +89,9 @@ def test_queues_and_schedules_go_on_after_a_failover(fault):
         standby.rows("SELECT pg_promote()")
         before = ticks()
         send(range(count, count + 3))
-        while not (all(len(numbers(it)) >= count + 3 for it in kinds) and all(map(int.__gt__, ticks(), before))):
+        while not (
+            all(len(numbers(it)) >= count + 3 for it in kinds) and all(map(int.__gt__, ticks(), before, strict=True))
+        ):
             assert time.monotonic() < ends, f"{[(it, len(numbers(it))) for it in kinds]}, ticks: {before}, {ticks()}"
             time.sleep(0.5)
         workers.close()

@@ -83,7 +83,7 @@ def test_the_option_must_be_a_bool(app):
         app.tasks.drain(session, replay="yes")
 
 
-def fetch(number: int) -> "list[int] | None":
+def fetch(number: int) -> list[int] | None:
     return [number]
 
 
@@ -93,12 +93,12 @@ def decorated(number):
 
 
 class Client:
-    def fetch(self, number: int) -> "list[int] | None":
+    def fetch(self, number: int) -> list[int] | None:
         return [number]
 
 
 def closure_of(client):
-    def fetch(number: int) -> "list[int] | None":
+    def fetch(number: int) -> list[int] | None:
         return list(client.fetch(number))
 
     return fetch

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import wraps
-from typing import TYPE_CHECKING, Annotated, Any, NewType, NotRequired, Unpack
+from typing import TYPE_CHECKING, Annotated, Any, NewType, NotRequired, TypeAliasType, Unpack
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -13,7 +13,7 @@ import pytest
 from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from qstore import InvalidInput, Worker
 from tests.support.application import BOTH_KINDS, Application, no_statements
@@ -36,7 +36,7 @@ BERLIN = ZoneInfo("Europe/Berlin")
 
 class Mail(TypedDict):
     to: UUID
-    copies: "NotRequired[int]"
+    copies: NotRequired[int]
 
 
 class Crm:
@@ -44,7 +44,7 @@ class Crm:
 
 
 class Share(BaseModel):
-    part: "Fraction"
+    part: Fraction
 
 
 def with_crm(function: Callable[..., None]) -> Callable[..., None]:
@@ -79,7 +79,7 @@ def test_a_session_behind_another_type(each_app: Application) -> None:
 
 def test_an_optional_session_with_a_default_is_not_passed(app: Application) -> None:
     @app.task()
-    def take(db: "orm.Session | None" = None) -> None:
+    def take(db: orm.Session | None = None) -> None:
         app.calls.append(db)
 
     @app.task()

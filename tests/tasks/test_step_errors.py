@@ -99,7 +99,7 @@ def test_a_step_that_asyncio_times_out_is_kept_as_a_timeout(app, way):
             async with asyncio.timeout(None) as timeout:
                 timeouts.append(timeout)
                 step = flow.run("slow", slow)
-                await (step if way == "timeout" else as_wait_for_does(step))
+                await (step if way == "timeout" else in_separate_task(step))
         except TimeoutError:
             await flow.run("fallback", app.calls.append, "fallback")
             await flow.sleep("pause", 60)
@@ -112,8 +112,7 @@ def test_a_step_that_asyncio_times_out_is_kept_as_a_timeout(app, way):
     assert (app.calls, state_of(app, sent)) == (["slow", "fallback", "slow"], "succeeded")
 
 
-async def as_wait_for_does(step):
-    """In Python 3.11, `asyncio.wait_for` runs its argument in a task of its own."""
+async def in_separate_task(step):
     task = asyncio.ensure_future(step)
     await asyncio.wait([task])
     if task.cancelled():

@@ -59,7 +59,7 @@ def download_export(ref: str) -> list[OrderShown]:
     """Return what the task has returned."""
     try:
         return export_orders.result(engine, ref)
-    except (NotFinished, CallFailed, NoResult):
+    except NotFinished, CallFailed, NoResult:
         raise HTTPException(status.HTTP_404_NOT_FOUND, f"there is no finished export {ref}") from None
 
 

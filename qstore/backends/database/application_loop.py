@@ -14,7 +14,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from inspect import ismethod
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Connection, Engine, NullPool, PoolProxiedConnection, event
 
@@ -23,8 +23,6 @@ from qstore.backends.database.error_kinds import ERRORS, sqlstate
 from qstore.backends.database.side_pools import with_pool
 from qstore.compat.sqlalchemy.greenlets import greenlet_spawn
 from qstore.errors import QstoreError
-
-R = TypeVar("R")
 
 
 class ApplicationLoop:
@@ -63,7 +61,7 @@ class ApplicationLoop:
             bridge.close()
 
 
-def call_driver(connection: Connection, function: Callable[[], R]) -> R:
+def call_driver[R](connection: Connection, function: Callable[[], R]) -> R:
     """Call a function that uses the driver's own connection, in the event loop to which that connection belongs."""
     proxy: object = connection.connection.dbapi_connection
     return proxy.bridge.call(function) if isinstance(proxy, _Proxy) else function()
@@ -111,7 +109,7 @@ class _Bridge:
         self._calls: asyncio.Queue[tuple[Callable[[], Any], Future[Any]] | None] = asyncio.Queue()
         self._task = asyncio.run_coroutine_threadsafe(self._serve(), loop)
 
-    def call(self, function: Callable[[], R]) -> R:
+    def call[R](self, function: Callable[[], R]) -> R:
         """Call a function in a greenlet of the application's loop, and wait for its result."""
         result: Future[R] = Future()
         self._send((function, result), result)

@@ -10,9 +10,9 @@ import json
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from typing import override
 
 import sqlalchemy
-from typing_extensions import override
 
 from qstore.backends.database.transaction import Transaction
 from qstore.common.clock import milliseconds

@@ -11,10 +11,9 @@ from contextlib import suppress
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, RootTransaction
+from sqlalchemy import Connection, RootTransaction, event
 
 from qstore.backends.database.errors import display_name, in_one_line
-from qstore.compat.sqlalchemy.events import listen
 from qstore.errors import StoreBusy
 
 ROLLED_BACK = (
@@ -46,7 +45,7 @@ def refuse_commit(
 
 def expect_refusal(connection: Connection) -> None:
     """Add the commit listener of `refuse_commit`. Call this early if another commit listener uses a store."""
-    listen(connection, "commit", _refuse_if_ended)  # SQLAlchemy adds the same function only once
+    event.listen(connection, "commit", _refuse_if_ended)  # SQLAlchemy adds the same function only once
 
 
 def has_ended(connection: Connection) -> bool:

@@ -10,7 +10,7 @@ import logging
 import math
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from qstore.backends.database.error_kinds import is_unreachable
 from qstore.backends.database.errors import in_one_line
@@ -49,9 +49,6 @@ class Feed(Protocol):
         """Wake all readers without a result. After a failure, each one reads by itself, and so gets the error."""
 
 
-F = TypeVar("F", bound=Feed)
-
-
 class Feeds:
     """The feeds of one watcher. Any thread can add a feed or a reader, and only the watcher's thread polls."""
 
@@ -62,7 +59,7 @@ class Feeds:
         """Whether a reader is new or was named in a notification, so that it needs a poll at once."""
         self.polled_at = -math.inf
 
-    def of(self, key: object, create: Callable[[], F]) -> F:
+    def of[F: Feed](self, key: object, create: Callable[[], F]) -> F:
         """Return the feed with a key. The first call creates it."""
         feed = self._feeds.get(key) or self._feeds.setdefault(key, create())
         return cast(F, feed)

@@ -7,11 +7,10 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar, TypeVarTuple
+from typing import Any, override
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
-from typing_extensions import override
 
 from qstore.backends.database.database import EngineDatabase, Undo
 from qstore.backends.database.engine_watcher import EngineWatcher
@@ -36,9 +35,6 @@ from qstore.compat.sqlalchemy.isolation_levels import guard_level_changes
 from qstore.compat.sqlalchemy.pools import replace_connections, skip_rollback
 from qstore.errors import QstoreError
 
-Ts = TypeVarTuple("Ts")
-R = TypeVar("R")
-
 
 class PollingWatcher(EngineWatcher):
     """Polls with one statement for all queues of an engine, because the server has no notifications."""
@@ -58,7 +54,7 @@ class PollingWatcher(EngineWatcher):
     # The connection is in AUTOCOMMIT, and the drivers would still send the COMMIT of a transaction.
 
     @override
-    def read(self, context: StoreContext, operation: Callable[..., R], *args: Any) -> R:
+    def read[R](self, context: StoreContext, operation: Callable[..., R], *args: Any) -> R:
         connection = self._connection
         return self.running.track(
             connection, lambda: operation(MySQLTransaction(connection, context, is_own=True), *args)
@@ -70,7 +66,7 @@ class PollingWatcher(EngineWatcher):
 
 
 @dataclass(slots=True)
-class _Try(Generic[R]):
+class _Try[R]:
     """How far one try of an operation has come. After an error, this decides whether it can be repeated."""
 
     result: R
@@ -101,23 +97,23 @@ class MySQLEngineDatabase(EngineDatabase):
         return PollingWatcher.of(self._engine)
 
     @override
-    def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+    def read[*Ts, R](self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
         return self._run(operation, args, None, self._try_read)
 
     @override
-    def write(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: Undo[R] | None = None) -> R:
+    def write[*Ts, R](self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: Undo[R] | None = None) -> R:
         result = self._run(operation, args, undo, self._try_write)
         self._wake_waiting_calls()
         return result
 
     @override
-    def insert_row(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+    def insert_row[*Ts, R](self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
         result = self.write_statement(operation, *args)
         self._wake_waiting_calls()
         return result
 
     @override
-    def write_statement(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+    def write_statement[*Ts, R](self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
         return self._run(operation, args, None, self._try_statement)
 
     def _wake_waiting_calls(self) -> None:
@@ -147,7 +143,7 @@ class MySQLEngineDatabase(EngineDatabase):
         replace_connections(on_mounted_pool(self._engine, new_mounted_pool))
         replace_connections(self._engine)
 
-    def _run(
+    def _run[R](
         self, operation: Callable[..., R], args: tuple[Any, ...], undo: Undo[R] | None, run_once: Callable[..., None]
     ) -> R:
         """Run an operation, and repeat it after a conflict or on a connection that the server had closed."""
@@ -189,18 +185,20 @@ class MySQLEngineDatabase(EngineDatabase):
                 note_answer(pooled.info)
                 skip_rollback(pooled)
 
-    def _try_read(self, connection: Connection, attempt: _Try[R], operation: Callable[[Transaction], R]) -> None:
+    def _try_read[R](self, connection: Connection, attempt: _Try[R], operation: Callable[[Transaction], R]) -> None:
         attempt.run(operation, MySQLTransaction(connection, self.context, is_own=True))
         attempt.is_done = True
 
-    def _try_write(self, connection: Connection, attempt: _Try[R], operation: Callable[[Transaction], R]) -> None:
+    def _try_write[R](self, connection: Connection, attempt: _Try[R], operation: Callable[[Transaction], R]) -> None:
         with _writing(connection):
             attempt.run(operation, MySQLTransaction(connection, self.context, is_own=True))
             attempt.may_be_committed = True
             _end(connection, "COMMIT")
             attempt.is_done = True
 
-    def _try_statement(self, connection: Connection, attempt: _Try[R], operation: Callable[[Transaction], R]) -> None:
+    def _try_statement[R](
+        self, connection: Connection, attempt: _Try[R], operation: Callable[[Transaction], R]
+    ) -> None:
         # A transaction can be repeated if the connection turns out to be closed.
         if not (attempt.commits_by_itself and seems_alive(connection.connection)):
             self._try_write(connection, attempt, operation)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-
-from typing_extensions import override
+from typing import override
 
 from qstore.backends.database.dialect import TimesAsParameters
 from qstore.backends.database.transaction import Transaction

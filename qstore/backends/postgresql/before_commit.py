@@ -8,11 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Transaction
+from sqlalchemy import Connection, Transaction, event
 
 from qstore.backends.database.error_kinds import ERRORS
 from qstore.backends.postgresql.engine import commits_each_statement
-from qstore.compat.sqlalchemy.events import listen
 
 Write = Callable[[Connection], object]
 
@@ -30,7 +29,7 @@ def run_before_commit(connection: Connection, write: Write) -> None:
 
 def expect_writes(connection: Connection) -> None:
     """Add the commit listener that runs the pending writes. Call this early if another commit listener uses a store."""
-    listen(connection, "commit", _run_pending)  # SQLAlchemy adds the same function only once
+    event.listen(connection, "commit", _run_pending)  # SQLAlchemy adds the same function only once
 
 
 def _run_pending(connection: Connection) -> None:

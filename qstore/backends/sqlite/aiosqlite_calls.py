@@ -10,17 +10,15 @@ import sqlite3
 from collections.abc import Callable
 from contextlib import closing, suppress
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from qstore.backends.database.cancellation import run_in_background, wait_for
-
-R = TypeVar("R")
 
 _COLUMN = "qstore_call"
 """The name by which the row factory recognizes its own statement."""
 
 
-async def call_in_thread(driver: Any, function: Callable[[sqlite3.Cursor], R]) -> R:
+async def call_in_thread[R](driver: Any, function: Callable[[sqlite3.Cursor], R]) -> R:
     """Call a function in the thread of an aiosqlite connection, with a cursor whose rows are tuples.
 
     A row factory is the public way to run code in that thread. A cancelled task waits until the function has ended, so

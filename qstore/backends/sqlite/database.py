@@ -6,10 +6,9 @@ import sqlite3
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, override
 
 from sqlalchemy import Connection, Engine, NullPool
-from typing_extensions import override
 
 from qstore.backends.database.database import EngineDatabase, Undo
 from qstore.backends.database.error_kinds import ERRORS, is_busy
@@ -21,9 +20,6 @@ from qstore.backends.sqlite.group_commit import GroupCommit, PendingWrite, SQLit
 from qstore.backends.sqlite.probe import retry_while_busy
 from qstore.backends.sqlite.watcher import FileWatcher
 from qstore.errors import QstoreError
-
-Ts = TypeVarTuple("Ts")
-R = TypeVar("R")
 
 
 class OpenedSQLiteDatabase(EngineDatabase):
@@ -45,7 +41,7 @@ class OpenedSQLiteDatabase(EngineDatabase):
         return self._file.watcher  # type: ignore[no-any-return]  # the file was defined first
 
     @override
-    def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+    def read[*Ts, R](self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
         writer = self.writer
         idle = writer.idle
         try:
@@ -85,7 +81,7 @@ class OpenedSQLiteDatabase(EngineDatabase):
         return result
 
     @override
-    def write(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: Undo[R] | None = None) -> R:
+    def write[*Ts, R](self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: Undo[R] | None = None) -> R:
         write = PendingWrite(self.context, operation, args, undo)
         try:
             self.writer.write(write)

@@ -22,10 +22,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, override
 from weakref import finalize
-
-from typing_extensions import override
 
 from qstore.backends.database.errors import nested_write_error
 from qstore.backends.database.transaction import Row, StoreContext, Transaction

@@ -8,7 +8,6 @@ import stat
 import time
 from collections.abc import Callable
 from contextlib import closing
-from typing import TypeVar
 
 from sqlalchemy import URL, Connection, StaticPool, create_engine
 from sqlalchemy.exc import DBAPIError
@@ -18,8 +17,6 @@ from qstore.backends.database.errors import BUSY_TIMEOUT, translating_errors, tr
 from qstore.backends.sqlite.file_lock import OPEN_LOCK_TIMEOUT, sqlite_open_lock, uri
 from qstore.backends.sqlite.fork import short_connection
 from qstore.errors import FormatError
-
-T = TypeVar("T")
 
 OLDEST_SQLITE = (3, 35, 0)
 """The oldest supported SQLite. It is the first with RETURNING."""
@@ -67,7 +64,7 @@ def refuse_other_files(path: str) -> None:
         )
 
 
-def probe(path: str, inspect: Callable[[Connection], T], *, timeout: float = OPEN_LOCK_TIMEOUT) -> T | None:
+def probe[T](path: str, inspect: Callable[[Connection], T], *, timeout: float = OPEN_LOCK_TIMEOUT) -> T | None:
     """Return what `inspect` finds in a file; None if there is no file. FormatError if it is not a database.
 
     `timeout`: how many seconds to wait if the file is open in turso.
@@ -80,7 +77,7 @@ def probe(path: str, inspect: Callable[[Connection], T], *, timeout: float = OPE
         return _probe(path, inspect)
 
 
-def _probe(path: str, inspect: Callable[[Connection], T]) -> T:
+def _probe[T](path: str, inspect: Callable[[Connection], T]) -> T:
     """Open the file in the mode that changes neither it nor its write-ahead log.
 
     If the file has a log, a writable connection would write it back into the file when it is closed. If the file has
@@ -99,7 +96,7 @@ def _probe(path: str, inspect: Callable[[Connection], T]) -> T:
         return retry_while_busy(lambda: _inspect(path, second, inspect))
 
 
-def _inspect(path: str, mode: str, inspect: Callable[[Connection], T]) -> T:
+def _inspect[T](path: str, mode: str, inspect: Callable[[Connection], T]) -> T:
     driver = sqlite3.connect(uri(path, mode), uri=True, timeout=BUSY_TIMEOUT, isolation_level=None)
     engine = create_engine(URL.create("sqlite", database=path), creator=lambda: driver, poolclass=StaticPool)
     with closing(driver), translating_probe_errors(path), engine.connect() as connection:
@@ -118,7 +115,7 @@ def has_nonempty_log(path: str) -> bool:
         return False
 
 
-def retry_while_busy(attempt: Callable[[], T]) -> T:
+def retry_while_busy[T](attempt: Callable[[], T]) -> T:
     """Repeat an attempt for up to BUSY_TIMEOUT while SQLite is busy.
 
     SQLite itself does not wait if another process sets up or recovers the write-ahead log.

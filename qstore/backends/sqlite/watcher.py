@@ -8,10 +8,9 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, TypeVar
+from typing import Any, override
 
 from sqlalchemy import Connection
-from typing_extensions import override
 
 from qstore.backends.database.application_loop import closing_lock
 from qstore.backends.database.engine_watcher import EngineWatcher
@@ -21,8 +20,6 @@ from qstore.backends.sqlite.aiosqlite_calls import call_in_thread, plain_cursor
 from qstore.backends.sqlite.group_commit import GroupCommit, SQLiteTransaction
 from qstore.compat.sqlalchemy.events import listeners_of
 from qstore.compat.sqlalchemy.greenlets import await_only
-
-R = TypeVar("R")
 
 SHORTEST_INTERVAL = 0.001
 """The fewest seconds between two polls. The interval is a tenth of the time since the last change."""
@@ -103,7 +100,7 @@ class FileWatcher(DataVersionWatcher):
             del self._cursor
 
     @override
-    def read(self, context: StoreContext, operation: Callable[..., R], *args: Any) -> R:
+    def read[R](self, context: StoreContext, operation: Callable[..., R], *args: Any) -> R:
         self._writer.file.check(self._cursor.connection)  # an error if the file was deleted or replaced
         return operation(SQLiteTransaction(self._cursor, context), *args)
 
@@ -144,7 +141,7 @@ class HostEngineWatcher(DataVersionWatcher, EngineWatcher):
                         cursor.close()
 
     @override
-    def read(self, context: StoreContext, operation: Callable[..., R], *args: Any) -> R:
+    def read[R](self, context: StoreContext, operation: Callable[..., R], *args: Any) -> R:
         if self._plain is None or _is_observed(self._connection):
             return super().read(context, operation, *args)
         with self._closing_lock:
@@ -174,7 +171,7 @@ def _prepared_connection(connection: Connection) -> object:
 def _leave_transaction(driver: Any) -> object:
     """Undo `autocommit=False`, and return the connection. In a transaction, polls see no change and block writers."""
     if getattr(driver, "autocommit", None) is False:
-        driver.autocommit = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL, which Python 3.11 lacks
+        driver.autocommit = sqlite3.LEGACY_TRANSACTION_CONTROL
     driver.commit()
     return driver
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Connection as SQLAlchemyConnection
 from sqlalchemy import Engine, NullPool
@@ -22,8 +22,6 @@ from qstore.backends.sqlite.probe import ASYNC_TURSO, TURSO, probe, refuse_other
 from qstore.backends.turso.connection import import_turso
 from qstore.backends.turso.dbapi import Connection
 from qstore.errors import FormatError
-
-T = TypeVar("T")
 
 # The entry points in pyproject.toml do the same. They are missing if qstore is imported without being installed.
 registry.register(TURSO.replace("+", "."), "qstore.backends.turso.dialect", "TursoDialect")
@@ -51,7 +49,7 @@ def view(path: str) -> Engine:
     return engine_on(viewed, pool=NullPool).execution_options(isolation_level="AUTOCOMMIT")
 
 
-def probe_shared(path: str, inspect: Callable[[SQLAlchemyConnection], T]) -> T | None:
+def probe_shared[T](path: str, inspect: Callable[[SQLAlchemyConnection], T]) -> T | None:
     """As `qstore.backends.sqlite.probe.probe`, but read the file with turso if a process has it open with turso."""
     deadline = time.monotonic() + BUSY_TIMEOUT
     while True:

@@ -11,8 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import cache
-
-from typing_extensions import override
+from typing import override
 
 from qstore.activity.changes import ThreeStatements, find_lock_and_write
 from qstore.backends.database.transaction import Row

@@ -11,8 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import cache, partial
-
-from typing_extensions import override
+from typing import override
 
 from qstore.backends.database.lock_waits import lock_timeout
 from qstore.backends.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, NO_LIMIT, SERVER_MILLISECONDS, SERVER_NOW

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import cache, partial
-
-from typing_extensions import override
+from typing import override
 
 from qstore.calls.limits.interface import LimitOperations, slot_binds
 from qstore.calls.limits.rules import MOST, MOST_AHEAD, Rule, Slot, Waiter

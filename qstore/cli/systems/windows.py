@@ -83,7 +83,7 @@ class ParentChannel:
         """Return the next byte from the parent. The result is empty if the parent has died."""
         try:
             return self._pipe.recv_bytes()
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return b""
 
     def write(self, data: bytes) -> None:

@@ -6,26 +6,13 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any
 
-from sqlalchemy import Connection, Engine, Pool, event
-from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy import Engine, Pool
 
 listeners_of: Callable[[Any], Any] = attrgetter("dispatch")  # unlike a function, it adds no Python call to each commit
 """Return an object that has the listeners of a session or connection, in one attribute for each event.
 
 `dispatch` is undocumented, but the event API can neither list the listeners nor call them.
 """
-
-
-def listen(connection: Connection, name: str, listener: Callable[..., object]) -> None:
-    """As `event.listen`, also for a connection of an engine from `engine.execution_options()`.
-
-    SQLAlchemy 2.0.25 does not recognize such a connection as a target, although it dispatches its events. Each public
-    way to add a listener makes the same check of the target.
-    """
-    try:
-        event.listen(connection, name, listener)
-    except InvalidRequestError:
-        event.registry._EventKey(connection, name, listener, connection).listen()
 
 
 def has_begin_listeners(engine: Engine) -> bool:

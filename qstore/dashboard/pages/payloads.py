@@ -18,7 +18,7 @@ def indented(text: str) -> str:
     """
     try:
         json.loads(text, parse_int=str)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
     parts = []
     depth = 0

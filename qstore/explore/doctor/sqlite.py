@@ -229,7 +229,7 @@ def _lock_holders(path: str, locks: range, mode: str) -> set[int]:
                 held = kind == "POSIX" and held_mode == mode and file.rpartition(":")[2] == str(inode)
                 if held and int(start) in locks:
                     found.add(int(process))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return set()
     return found
 

@@ -8,7 +8,6 @@ a reservation, so the first result stays.
 from __future__ import annotations
 
 from secrets import token_hex
-from typing import Generic, TypeVar
 
 from qstore.backends.database.error_kinds import is_write_refused
 from qstore.backends.database.errors import in_one_line
@@ -19,8 +18,6 @@ from qstore.localkv.caches.eviction import log
 from qstore.localkv.caches.waiting import NoValue
 from qstore.repository.sequences import Operations
 
-T = TypeVar("T")
-
 RESERVED = b"computing:"
 """Begins a reservation. No JSON begins like this, so each release reads a reservation as a miss."""
 
@@ -28,7 +25,7 @@ RESERVATION_TTL = 86_400
 """Seconds for which a killed process leaves its reservation. A longer computation is not stored."""
 
 
-class Computation(Generic[T]):
+class Computation[T]:
     """One call of `get_or_compute` that has missed its value. After `begin`, call `finish` or `abandon`."""
 
     def __init__(self, entries: Entries[T], key: str) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from qstore.backends.database.error_kinds import is_write_refused
 from qstore.errors import QstoreError
@@ -20,8 +20,6 @@ from qstore.localkv.caches.entries import Entries
 from qstore.localkv.lock_state import polling_pauses, waits_for_turn
 from qstore.localkv.locks import AsyncValueLock, ValueLock
 from qstore.repository.sequences import Operations
-
-T = TypeVar("T")
 
 
 class NoValue(Enum):
@@ -47,7 +45,7 @@ class _Turn:
 _turns: dict[object, _Turn] = {}
 
 
-class Waiter(Generic[T]):
+class Waiter[T]:
     """One sync call of `get_or_compute` that has missed its value. `get` is the method of its cache."""
 
     def __init__(
@@ -121,7 +119,7 @@ class Waiter(Generic[T]):
         time.sleep(seconds)
 
 
-class AsyncWaiter(Waiter[T]):
+class AsyncWaiter[T](Waiter[T]):
     """The async twin of `Waiter`. Close its generator after a cancellation, so that another waiter can poll."""
 
     def _loop(self) -> asyncio.AbstractEventLoop:

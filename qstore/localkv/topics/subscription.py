@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 from qstore.backends.database.database import LONGEST_SLEEP, ClosedDatabase, Database
 from qstore.backends.database.error_kinds import ERRORS, is_disconnect
@@ -18,13 +18,11 @@ from qstore.localkv.topics.feed import watching
 from qstore.localkv.topics.reading import Page, Position, read_pages
 from qstore.localkv.topics.watch import Loop, Watch
 
-E = TypeVar("E")
-
 SILENCE = 10.0
 """Seconds without an answer after which a subscriber breaks the watcher's connection, so that it connects again."""
 
 
-class Subscription(Generic[E]):
+class Subscription[E]:
     """The state of one `subscribe`. Iterate over it with `for`, or on an async database with `async for`."""
 
     def __init__(

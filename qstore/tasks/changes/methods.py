@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from sqlalchemy.orm import Session, scoped_session
 
@@ -18,13 +18,11 @@ from qstore.tasks.defining.task import Catalog, Task
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 
-T = TypeVar("T", bound=Task[..., Any])
-
 
 class ModelChanges(Catalog):
     """The base class of `Tasks` that has `on` and `muted`."""
 
-    def on(
+    def on[T: Task[..., Any]](
         self,
         model: type[Any],
         /,

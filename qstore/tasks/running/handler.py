@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from sqlalchemy import Engine
-from typing_extensions import override
 
 from qstore.calls.capping import Cap
 from qstore.calls.origins import BATCH, Origins

@@ -14,10 +14,9 @@ from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 from sqlalchemy import Engine
-from typing_extensions import override
 
 from qstore.backends.checkouts import Use, used_for
 from qstore.calls.cancelling import wake_for_undos

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, ParamSpec, cast, overload
+from typing import Any, cast, overload
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection
@@ -28,8 +28,6 @@ from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sending.message import OutgoingMessage
 from qstore.tasks.sending.sender import DefaultSender, Outgoing
 from qstore.tasks.sent import Sent
-
-P = ParamSpec("P")
 
 _LONGEST_TIME = datetime(9999, 1, 1, 0, 0, 0, 123456, UTC)
 """A time with as many digits as any tick and its deadline, for checks of sizes."""
@@ -56,7 +54,7 @@ def write_schedules(tasks: TaskQueues, bind: Any, work: Callable[[CallStores, Ca
     return in_transaction(bind, tasks.stores.naming, run)
 
 
-class Scheduler(DefaultSender[P]):
+class Scheduler[**P](DefaultSender[P]):
     """The base class of `Task` with the methods for its schedules."""
 
     former_names: tuple[str, ...]

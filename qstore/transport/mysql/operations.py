@@ -30,7 +30,7 @@ from qstore.transport import own_messages
 from qstore.transport.interface import gone_error, overtaken_error, stale_error
 from qstore.transport.mysql import groups, statements
 from qstore.transport.mysql.groups import Group
-from qstore.transport.records import EventT, Lease, queued_message
+from qstore.transport.records import Lease, queued_message
 
 SPARE = 32
 """How many more groups a claim reads than it needs, because other claims have locked some."""
@@ -63,7 +63,7 @@ def publish_many(tx: Transaction, messages: Sequence[tuple[str, str, int]]) -> l
     return seqs
 
 
-def claim(
+def claim[EventT](
     tx: Transaction, worker_id: str, visibility: float, min_priority: int, adapter: TypeAdapter[EventT]
 ) -> Lease[EventT] | None:
     """Lease the first message of the group that was claimed longest ago, among groups with nothing in flight."""
@@ -71,7 +71,7 @@ def claim(
     return leases[0] if leases else None
 
 
-def claim_many(
+def claim_many[EventT](
     tx: Transaction, max_groups: int, worker_id: str, visibility: float, min_priority: int, adapter: TypeAdapter[EventT]
 ) -> list[Lease[EventT]]:
     """Lease the first message of several groups, as `max_groups` calls of `claim` would.
@@ -114,7 +114,7 @@ def _next_in_turn(tx: Transaction, min_priority: int, limit: int, max_groups: in
     return [group_id for _, _, group_id in sorted(turns)]
 
 
-def _lease_first_messages(
+def _lease_first_messages[EventT](
     tx: Transaction, locked: dict[bytes, Group], worker_id: str, visibility: float, adapter: TypeAdapter[EventT]
 ) -> list[Lease[EventT]]:
     """Lease the first message of each group. This skips a group whose first message in a snapshot is gone."""
@@ -163,29 +163,29 @@ def count_ready(tx: Transaction, at_most: int) -> int:
     return int(tx.rows(statements.COUNT_READY, at_most=at_most)[0][0])
 
 
-def ack(tx: Transaction, lease: Lease[EventT]) -> None:
+def ack[EventT](tx: Transaction, lease: Lease[EventT]) -> None:
     """Remove a message. Its group keeps its position in the round robin, also if this was the last message."""
     ack_many(tx, [lease])
 
 
-def ack_strictly(tx: Transaction, lease: Lease[EventT]) -> None:
+def ack_strictly[EventT](tx: Transaction, lease: Lease[EventT]) -> None:
     """As `ack`, but StaleLease also if the message is gone."""
     ack_many(tx, [lease], strict=True)
 
 
-def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = False) -> None:
+def ack_many[EventT](tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = False) -> None:
     """Remove all messages, or none if a lease is stale. `strict`: also none if a message is gone."""
     _delete_heads(tx, _lock_leased(tx, leases, "ack", must_exist=strict))
 
 
-def nack(tx: Transaction, lease: Lease[EventT], delay: float, must_exist: bool = False) -> None:
+def nack[EventT](tx: Transaction, lease: Lease[EventT], delay: float, must_exist: bool = False) -> None:
     """Make a message available again, at once or after the delay."""
     for group in _lock_leased(tx, [lease], "nack", must_exist=must_exist):
         _delay(tx, lease.seq, delay)
         tx.change(statements.SET_ATTEMPTS, group_id=group.id, seq=lease.seq, attempts=lease.attempt)
 
 
-def extend(tx: Transaction, lease: Lease[EventT], visibility: float) -> Lease[EventT]:
+def extend[EventT](tx: Transaction, lease: Lease[EventT], visibility: float) -> Lease[EventT]:
     """Extend a lease to `visibility` seconds from now. Returns the new lease."""
     _lock_leased(tx, [lease], "extend", must_exist=True)
     until = tx.now() + visibility
@@ -193,7 +193,7 @@ def extend(tx: Transaction, lease: Lease[EventT], visibility: float) -> Lease[Ev
     return replace(lease, lock_expiry=until)
 
 
-def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
+def undo_claim[EventT](tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
     """Undo a claim. The delivery does not count as an attempt. `strict`: StaleLease as in `ack_strictly`."""
     try:
         [group] = _lock_leased(tx, [lease], "return", must_exist=True)
@@ -218,7 +218,7 @@ def give_back_many(tx: Transaction, leases: Sequence[Lease[Any]]) -> list[int]:
     return [lease.seq for lease in held]
 
 
-def postpone_many(tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
+def postpone_many[EventT](tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
     """Undo claims that this transaction has made, and delay each message by its own delay, which is above 0."""
     now = tx.now()
     for delay, pairs in groupby(delays, itemgetter(1)):
@@ -252,7 +252,7 @@ def _held_and_locked(tx: Transaction, leases: Sequence[Lease[Any]]) -> tuple[lis
     return [lease for lease in free if (lease.seq, lease.worker_id, lease.lock_expiry) in stored], locked
 
 
-def dead_letter(tx: Transaction, lease: Lease[EventT], reason: str, must_exist: bool = False) -> None:
+def dead_letter[EventT](tx: Transaction, lease: Lease[EventT], reason: str, must_exist: bool = False) -> None:
     """Move a message to the dead letters. Its group continues with the next message."""
     for group in _lock_leased(tx, [lease], "dead_letter", must_exist=must_exist):
         tx.change(
@@ -286,7 +286,7 @@ def delete_dead_letters(tx: Transaction, seqs: Sequence[int] | None) -> int:
     return shared.delete_letters(tx, "seq", seqs)
 
 
-def peek(tx: Transaction, ids: Ranges, limit: int, adapter: TypeAdapter[EventT]) -> list[QueuedMessage[EventT]]:
+def peek[EventT](tx: Transaction, ids: Ranges, limit: int, adapter: TypeAdapter[EventT]) -> list[QueuedMessage[EventT]]:
     """Read up to `limit` messages whose seqs are in the ranges `ids`, in ascending order."""
     return [queued_message(row, adapter) for row in shared.read_messages(tx, "seq", statements.PEEKED, ids, limit)]
 

@@ -12,7 +12,7 @@ from qstore.backends.postgresql.isolation import is_snapshot_isolated
 from qstore.backends.sql import LIMIT_LOCK_WAIT, Statement, as_float
 from qstore.errors import StoreBusy
 from qstore.transport.interface import overtaken_error, stale_error
-from qstore.transport.records import EventT, Lease
+from qstore.transport.records import Lease
 
 HAS_LEASE = f"""g.group_id = CAST(:group_id AS text) AND g.head = CAST(:seq AS bigint)
          AND g.holder = CAST(:worker_id AS text) AND g.until = CAST(:lock_expiry AS double precision)
@@ -45,7 +45,7 @@ INSERT_GROUP_ID = Statement(
 DELETE_GROUP_ID = Statement("DELETE FROM {group_ids} WHERE group_id = CAST(:group_id AS text)")
 
 
-def find_leased(tx: Transaction, leases: Iterable[Lease[EventT]], operation: str) -> set[int]:
+def find_leased[EventT](tx: Transaction, leases: Iterable[Lease[EventT]], operation: str) -> set[int]:
     """Return the messages that still have these leases. StaleLease if a message has another lease, or none."""
     leases = list(leases)
     if is_snapshot_isolated(tx):
@@ -62,7 +62,7 @@ def find_leased(tx: Transaction, leases: Iterable[Lease[EventT]], operation: str
     return set(holders)
 
 
-def check_message_is_gone(tx: Transaction, lease: Lease[EventT], operation: str) -> None:
+def check_message_is_gone[EventT](tx: Transaction, lease: Lease[EventT], operation: str) -> None:
     """Find out why a statement did not find a lease. StaleLease if the message has another lease, or none."""
     if find_leased(tx, [lease], operation):
         group = tx.row(FIND_GROUP, group_id=lease.group_id)

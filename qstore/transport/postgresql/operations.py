@@ -42,7 +42,7 @@ from qstore.transport.interface import gone_error
 from qstore.transport.postgresql import claims, dead_letters, statements
 from qstore.transport.postgresql.leases import HOLDERS, check_message_is_gone, find_leased
 from qstore.transport.postgresql.tidy import tidy, tidy_after_ack, tidy_after_claim, tidy_sometimes
-from qstore.transport.records import EventT, Lease, queued_message
+from qstore.transport.records import Lease, queued_message
 
 MAX_REPEATS = 20
 """How often a claim or publish is repeated because its group was changed at the same time."""
@@ -87,14 +87,14 @@ def publish_many(tx: Transaction, messages: Sequence[tuple[str, str, int]]) -> l
     return seqs
 
 
-def claim(
+def claim[EventT](
     tx: Transaction, worker_id: str, visibility: float, min_priority: int, adapter: TypeAdapter[EventT]
 ) -> Lease[EventT] | None:
     """Lease the first message of the group that was claimed longest ago. Skips groups with a message in flight."""
     return next(iter(claim_many(tx, 1, worker_id, visibility, min_priority, adapter)), None)
 
 
-def claim_many(
+def claim_many[EventT](
     tx: Transaction, max_groups: int, worker_id: str, visibility: float, min_priority: int, adapter: TypeAdapter[EventT]
 ) -> list[Lease[EventT]]:
     """Lease the first message of several groups, as `max_groups` calls of `claim` would."""
@@ -147,7 +147,7 @@ def _seqs_that_could_overtake(tx: Transaction) -> list[int]:
     return list(own_messages.groups_by_seq(tx))
 
 
-def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
+def undo_claim[EventT](tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
     """Undo a claim. The delivery does not count as an attempt. `strict`: StaleLease as in `ack_strictly`."""
     with nullcontext() if strict else suppress(StaleLease):
         if delay > 0:
@@ -158,7 +158,7 @@ def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: 
             _update_lease(tx, lease, "return", None, None)
 
 
-def give_back_many(tx: Transaction, leases: Sequence[Lease[EventT]]) -> list[int]:
+def give_back_many[EventT](tx: Transaction, leases: Sequence[Lease[EventT]]) -> list[int]:
     """Undo claims, and return their seqs. Skip stale leases, and groups that another transaction has locked."""
     rows = tx.rows(
         statements.GIVE_BACK_MANY,
@@ -171,7 +171,7 @@ def give_back_many(tx: Transaction, leases: Sequence[Lease[EventT]]) -> list[int
     return [seq for (seq,) in rows]
 
 
-def postpone_many(tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
+def postpone_many[EventT](tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
     """Undo claims that this transaction has made, and delay each message by its own delay, which is above 0."""
     group_ids = [lease.group_id for lease, _ in delays]
     tx.change(statements.POSTPONE_MANY, group_ids=group_ids, delays=[delay for _, delay in delays])
@@ -190,7 +190,7 @@ def count_available(tx: Transaction, at_most: int, min_priority: int) -> Availab
     return count, 0.05 if has_foreign and not count else next_in
 
 
-def ack(tx: Transaction, lease: Lease[EventT]) -> None:
+def ack[EventT](tx: Transaction, lease: Lease[EventT]) -> None:
     """Remove a message. Its group keeps its position in the round robin, also if this was the last message."""
     if not (rows := tx.rows(statements.ACK, **_lease_binds(lease))):
         check_message_is_gone(tx, lease, "ack")
@@ -198,7 +198,7 @@ def ack(tx: Transaction, lease: Lease[EventT]) -> None:
     tidy_after_ack(tx, 1)
 
 
-def ack_strictly(tx: Transaction, lease: Lease[EventT], extra: AckInsert | None = None) -> None:
+def ack_strictly[EventT](tx: Transaction, lease: Lease[EventT], extra: AckInsert | None = None) -> None:
     """As `ack`, but StaleLease also if the message is gone. `extra`: an INSERT for the same statement."""
     statement = statements.ACK_EXISTING if extra is None else ack_and_insert(statements.ACKED, extra.insert)
     if not (rows := tx.rows(statement, **(extra.binds if extra else {}) | _lease_binds(lease))):
@@ -208,7 +208,9 @@ def ack_strictly(tx: Transaction, lease: Lease[EventT], extra: AckInsert | None 
     tidy_after_ack(tx, 1)
 
 
-def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = False, wait: float | None = None) -> None:
+def ack_many[EventT](
+    tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = False, wait: float | None = None
+) -> None:
     """Remove all messages, or none if a lease is stale. `strict`: also none if a message is gone."""
     left = {(lease.seq, lease.group_id, lease.worker_id, lease.lock_expiry): lease for lease in leases}
     deadline = time.monotonic() + (LOCK_TIMEOUT if wait is None else wait)
@@ -239,7 +241,7 @@ def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = Fa
     tidy_after_ack(tx, len(leases))
 
 
-def ack_unless_locked(tx: Transaction, leases: Sequence[Lease[EventT]]) -> None:
+def ack_unless_locked[EventT](tx: Transaction, leases: Sequence[Lease[EventT]]) -> None:
     """As a strict `ack_many`, but RowLocked if another transaction locks a group for longer than a claim does."""
     try:
         ack_many(tx, leases, strict=True, wait=SHORT_WAIT)
@@ -249,19 +251,19 @@ def ack_unless_locked(tx: Transaction, leases: Sequence[Lease[EventT]]) -> None:
         ack_strictly(tx, leases[0])  # the group is free, so this finds the real cause
 
 
-def nack(tx: Transaction, lease: Lease[EventT], delay: float, must_exist: bool = False) -> None:
+def nack[EventT](tx: Transaction, lease: Lease[EventT], delay: float, must_exist: bool = False) -> None:
     """Make a message available again, at once or after the delay."""
     holder, hold = (PARKED, delay) if delay > 0 else (None, None)
     _update_lease(tx, lease, "nack", holder, hold, attempts=lease.attempt, must_exist=must_exist)
 
 
-def extend(tx: Transaction, lease: Lease[EventT], visibility: float) -> Lease[EventT]:
+def extend[EventT](tx: Transaction, lease: Lease[EventT], visibility: float) -> Lease[EventT]:
     """Extend a lease to `visibility` seconds from now. Returns the new lease."""
     row = _update_lease(tx, lease, "extend", lease.worker_id, visibility)
     return replace(lease, lock_expiry=as_float(row[0]))
 
 
-def dead_letter(tx: Transaction, lease: Lease[EventT], reason: str, must_exist: bool = False) -> None:
+def dead_letter[EventT](tx: Transaction, lease: Lease[EventT], reason: str, must_exist: bool = False) -> None:
     """Move a message to the dead letters. Its group continues with the next message."""
     reason = tx.storable(reason)
     if tx.row(dead_letters.DEAD_LETTER, **_lease_binds(lease), attempts=lease.attempt, reason=reason) is None:
@@ -293,7 +295,7 @@ def delete_dead_letters(tx: Transaction, seqs: Sequence[int] | None) -> int:
     return tx.change(dead_letters.DELETE_DEAD_LETTERS, **chosen(seqs))
 
 
-def peek(tx: Transaction, ids: Ranges, limit: int, adapter: TypeAdapter[EventT]) -> list[QueuedMessage[EventT]]:
+def peek[EventT](tx: Transaction, ids: Ranges, limit: int, adapter: TypeAdapter[EventT]) -> list[QueuedMessage[EventT]]:
     """Read up to `limit` messages whose seqs are in the ranges `ids`, in ascending order."""
     return [queued_message(row, adapter) for row in read_on_server(tx, statements.PEEK, ids, limit)]
 
@@ -357,14 +359,14 @@ def _groups(priorities: Sequence[tuple[str, int]]) -> dict[str, list[Any]]:
     return {"group_ids": list(group_ids), "priorities": list(first)}
 
 
-def _lease(row: Row, worker_id: str, adapter: TypeAdapter[EventT]) -> Lease[EventT]:
+def _lease[EventT](row: Row, worker_id: str, adapter: TypeAdapter[EventT]) -> Lease[EventT]:
     seq, group_id, event, lock_expiry, tried_seq, attempts, last_worker, *_ = row
     attempt = (attempts if tried_seq == seq else 0) + 1
     has_expired = last_worker not in (None, PARKED)
     return Lease(seq, group_id, worker_id, as_float(lock_expiry), attempt, has_expired, event.encode(), adapter)
 
 
-def _update_lease(
+def _update_lease[EventT](
     tx: Transaction,
     lease: Lease[EventT],
     operation: str,
@@ -381,7 +383,7 @@ def _update_lease(
     return row
 
 
-def _lease_binds(lease: Lease[EventT]) -> dict[str, object]:
+def _lease_binds[EventT](lease: Lease[EventT]) -> dict[str, object]:
     return {
         "seq": lease.seq,
         "group_id": lease.group_id,

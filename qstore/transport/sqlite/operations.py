@@ -22,7 +22,7 @@ from qstore.queues.peeking import Ranges, read_on_sqlite
 from qstore.queues.records import QueuedMessage
 from qstore.queues.states import PARKED
 from qstore.transport.interface import gone_error, overtaken_error, stale_error
-from qstore.transport.records import EventT, Lease, queued_message
+from qstore.transport.records import Lease, queued_message
 from qstore.transport.sqlite import statements
 
 FIRST_DUE = FirstDue(statements.FIRST_DUE, is_relative=False)
@@ -51,7 +51,7 @@ def publish_many(tx: Transaction, messages: Sequence[tuple[str, str, int]]) -> l
     return sorted([seq for (seq,) in tx.batch(statements.PUBLISH_MANY, [message[:2] for message in messages])])
 
 
-def claim(
+def claim[EventT](
     tx: Transaction,
     worker_id: str,
     visibility: float,
@@ -82,7 +82,7 @@ def claim(
     return Lease(seq, group, worker_id, lock_expiry, attempts + 1, has_expired == 1, event, adapter)
 
 
-def claim_many(
+def claim_many[EventT](
     tx: Transaction,
     max_groups: int,
     worker_id: str,
@@ -101,7 +101,7 @@ def claim_many(
     return leases
 
 
-def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
+def undo_claim[EventT](tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
     """Undo a claim. The delivery does not count as an attempt. `strict`: StaleLease as in `ack_strictly`."""
     is_returned = _update_lease(tx, lease, PARKED, tx.now() + delay) if delay > 0 else _give_back(tx, lease)
     if strict and not is_returned:
@@ -109,12 +109,12 @@ def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: 
         raise gone_error(lease, "return")
 
 
-def give_back_many(tx: Transaction, leases: Sequence[Lease[EventT]]) -> list[int]:
+def give_back_many[EventT](tx: Transaction, leases: Sequence[Lease[EventT]]) -> list[int]:
     """Undo claims, and return their seqs. Skip stale leases."""
     return [lease.seq for lease in leases if _give_back(tx, lease)]
 
 
-def postpone_many(tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
+def postpone_many[EventT](tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
     """Undo claims that this transaction has made, and delay each message by its own delay, which is above 0."""
     for lease, delay in delays:
         undo_claim(tx, lease, delay)
@@ -129,20 +129,20 @@ def count_available(tx: Transaction, at_most: int, min_priority: int) -> Availab
     return count, None if locked_until is None else locked_until - now
 
 
-def ack(tx: Transaction, lease: Lease[EventT]) -> None:
+def ack[EventT](tx: Transaction, lease: Lease[EventT]) -> None:
     """Remove a message, and its group if it was the last one."""
     if not _remove(tx, lease):
         _raise_if_stale(tx, lease, "ack")
 
 
-def ack_strictly(tx: Transaction, lease: Lease[EventT]) -> None:
+def ack_strictly[EventT](tx: Transaction, lease: Lease[EventT]) -> None:
     """As `ack`, but StaleLease also if the message is gone."""
     if not _remove(tx, lease):
         _raise_if_stale(tx, lease, "ack")
         raise gone_error(lease, "ack")
 
 
-def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = False) -> None:
+def ack_many[EventT](tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = False) -> None:
     """Remove all messages, or none if a lease is stale. `strict`: also none if a message is gone."""
     stored = {row[0]: (row[1], row[2]) for row in tx.batch(statements.LEASES, [(lease.seq,) for lease in leases])}
     for lease in leases:
@@ -156,7 +156,7 @@ def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = Fa
     tx.batch(statements.ACK_GROUPS, [(group_id.encode(errors="surrogateescape"),) for group_id in groups])
 
 
-def nack(tx: Transaction, lease: Lease[EventT], delay: float, must_exist: bool = False) -> None:
+def nack[EventT](tx: Transaction, lease: Lease[EventT], delay: float, must_exist: bool = False) -> None:
     """Make a message available again, at once or after the delay."""
     until = tx.now() + delay if delay > 0 else None
     if _update_lease(tx, lease, None if until is None else PARKED, until):
@@ -167,7 +167,7 @@ def nack(tx: Transaction, lease: Lease[EventT], delay: float, must_exist: bool =
             raise gone_error(lease, "nack")
 
 
-def extend(tx: Transaction, lease: Lease[EventT], visibility: float) -> Lease[EventT]:
+def extend[EventT](tx: Transaction, lease: Lease[EventT], visibility: float) -> Lease[EventT]:
     """Extend a lease to `visibility` seconds from now. Returns the new lease."""
     now = tx.now()
     lock_expiry = now + visibility
@@ -179,7 +179,7 @@ def extend(tx: Transaction, lease: Lease[EventT], visibility: float) -> Lease[Ev
     return replace(lease, lock_expiry=lock_expiry)
 
 
-def dead_letter(tx: Transaction, lease: Lease[EventT], reason: str, must_exist: bool = False) -> None:
+def dead_letter[EventT](tx: Transaction, lease: Lease[EventT], reason: str, must_exist: bool = False) -> None:
     """Move a message to the dead letters. Its group continues with the next message."""
     fence = {"seq": lease.seq, "worker_id": lease.worker_id, "lock_expiry": lease.lock_expiry}
     if tx.change(statements.DEAD_LETTER, **fence, attempts=lease.attempt, reason=reason, now=tx.now()):
@@ -204,7 +204,7 @@ def delete_dead_letters(tx: Transaction, seqs: Sequence[int] | None) -> int:
     return tx.change(statements.DELETE_DEAD_LETTERS[seqs is not None], **listed(seqs))
 
 
-def peek(tx: Transaction, ids: Ranges, limit: int, adapter: TypeAdapter[EventT]) -> list[QueuedMessage[EventT]]:
+def peek[EventT](tx: Transaction, ids: Ranges, limit: int, adapter: TypeAdapter[EventT]) -> list[QueuedMessage[EventT]]:
     """Read up to `limit` messages whose seqs are in the ranges `ids`, in ascending order."""
     return [queued_message(row, adapter) for row in read_on_sqlite(tx, statements.PEEK, ids, limit, tx.now())]
 
@@ -263,14 +263,14 @@ def _refresh_schedule(tx: Transaction, now: float) -> bool:
     return any(needed)
 
 
-def _remove(tx: Transaction, lease: Lease[EventT]) -> bool:
+def _remove[EventT](tx: Transaction, lease: Lease[EventT]) -> bool:
     if not tx.change(statements.ACK, seq=lease.seq, worker_id=lease.worker_id, lock_expiry=lease.lock_expiry):
         return False
     tx.change(statements.ACK_GROUP, group_id=lease.group_id.encode(errors="surrogateescape"))
     return True
 
 
-def _give_back(tx: Transaction, lease: Lease[EventT]) -> int:
+def _give_back[EventT](tx: Transaction, lease: Lease[EventT]) -> int:
     if not lease.previous_lease_expired:
         return _update_lease(tx, lease, None, None)
     if is_returned := _update_lease(tx, lease, lease.worker_id, tx.now() - 1):  # expired, as before the claim
@@ -278,7 +278,9 @@ def _give_back(tx: Transaction, lease: Lease[EventT]) -> int:
     return is_returned
 
 
-def _update_lease(tx: Transaction, lease: Lease[EventT], locked_by: str | None, lock_expiry: float | None) -> int:
+def _update_lease[EventT](
+    tx: Transaction, lease: Lease[EventT], locked_by: str | None, lock_expiry: float | None
+) -> int:
     return tx.change(
         statements.UPDATE_LEASE,
         seq=lease.seq,
@@ -289,13 +291,13 @@ def _update_lease(tx: Transaction, lease: Lease[EventT], locked_by: str | None, 
     )
 
 
-def _set_attempts(tx: Transaction, lease: Lease[EventT], attempts: int) -> None:
+def _set_attempts[EventT](tx: Transaction, lease: Lease[EventT], attempts: int) -> None:
     """Store how many deliveries of a message have ended."""
     group_id = lease.group_id.encode(errors="surrogateescape")
     tx.change(statements.SET_ATTEMPTS, seq=lease.seq, group_id=group_id, attempts=attempts)
 
 
-def _raise_if_stale(tx: Transaction, lease: Lease[EventT], operation: str) -> None:
+def _raise_if_stale[EventT](tx: Transaction, lease: Lease[EventT], operation: str) -> None:
     """After a lease has matched no row, raise StaleLease if the message exists, because it has another lease."""
     row = tx.row(statements.HOLDER, seq=lease.seq)
     if row is not None:

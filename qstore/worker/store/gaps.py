@@ -13,10 +13,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, override
 
 from sqlalchemy import Connection
-from typing_extensions import override
 
 from qstore.backends.backend import backend_of
 from qstore.backends.database.lock_waits import polls_for_write_lock

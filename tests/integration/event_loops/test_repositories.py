@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -103,7 +102,6 @@ def test_outer_rollback_undoes_what_nested_blocks_have_published(
     asyncio.run(main())
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="the driver has no autocommit attribute before Python 3.12")
 def test_savepoints_work_with_autocommit_false(tmp_path: Path) -> None:
     async def main() -> None:
         async with host(tmp_path):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from pathlib import Path
 from shutil import copyfile
 
@@ -22,9 +21,6 @@ pytestmark = pytest.mark.slow
 
 HOSTS_OWN = [name for name in MODES if name != "open_engine"]  # open_engine always uses a write-ahead log
 each_mode = pytest.mark.parametrize("mode", HOSTS_OWN)
-needs_autocommit = pytest.mark.skipif(
-    sys.version_info < (3, 12), reason="the driver has no autocommit attribute before Python 3.12"
-)
 PATIENCE = 50
 
 
@@ -92,7 +88,6 @@ def test_the_application_can_repeat_a_failed_commit(mode: str, bind: str, templa
         assert (host.orders(), host.stored()) == ([], before)
 
 
-@needs_autocommit
 def test_a_write_is_refused_if_the_driver_ignores_commits(template: Template, tmp_path: Path) -> None:
     """Before, the write was lost, and its connection kept the write lock."""
     copyfile(template.path, path := tmp_path / "host.sqlite")
@@ -108,7 +103,6 @@ def test_a_write_is_refused_if_the_driver_ignores_commits(template: Template, tm
     engine.dispose()
 
 
-@needs_autocommit
 def test_an_async_write_is_refused_if_the_driver_ignores_commits(template: Template, tmp_path: Path) -> None:
     copyfile(template.path, path := tmp_path / "host.sqlite")
 
@@ -131,7 +125,6 @@ IGNORES_COMMITS = {"autocommit": True, "isolation_level": None}
 each_beginning = pytest.mark.parametrize("begun_by", ["BEGIN recipe", "savepoint"])
 
 
-@needs_autocommit
 @each_beginning
 def test_a_write_in_an_open_transaction_is_refused_if_the_driver_ignores_commits(
     template: Template, tmp_path: Path, begun_by: str
@@ -147,7 +140,6 @@ def test_a_write_in_an_open_transaction_is_refused_if_the_driver_ignores_commits
     engine.dispose()
 
 
-@needs_autocommit
 @each_beginning
 def test_an_async_write_in_an_open_transaction_is_refused_if_the_driver_ignores_commits(
     template: Template, tmp_path: Path, begun_by: str
@@ -175,7 +167,6 @@ def _begin(session: Session, begun_by: str) -> None:
         event.listen(session.get_bind(), "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
 
 
-@needs_autocommit
 def test_async_savepoints_work_in_memory_with_autocommit_false() -> None:
     """Only the driver's own thread can read the setting of such a connection."""
 

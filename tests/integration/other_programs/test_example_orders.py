@@ -97,7 +97,7 @@ class Customer:
             self.waits = method == "POST"
             try:
                 status, answer = _ask(client, method, path, body, key)
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 client.close()
                 self.cut += 1
                 continue

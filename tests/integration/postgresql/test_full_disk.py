@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from shutil import rmtree
 from tempfile import mkdtemp
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from sqlalchemy import URL
@@ -21,8 +21,6 @@ from tests.support.situations import mounted_disk
 
 pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 
-
-T = TypeVar("T")
 
 ROOM = 400_000
 """Bytes that are free when the disk is almost full."""
@@ -59,7 +57,7 @@ def _filled(disk: Path) -> Iterator[None]:
         filler.unlink()
 
 
-def _until_full(call: Callable[[int], T]) -> list[T]:
+def _until_full[T](call: Callable[[int], T]) -> list[T]:
     """Repeat a call until it raises StoreFull. Return the results of the successful calls."""
     found = []
     with pytest.raises(StoreFull, match="disk is full"):  # noqa: PT012  any of these calls can be the one that fails

@@ -94,8 +94,6 @@ def test_a_database_with_an_encoding_other_than_utf8_is_refused(encoding: str) -
         engine.dispose()
 
 
-# SQLAlchemy 2.0.25 leaves the connection open if an event listener raises an error. Python then warns.
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_other_connection_errors_are_not_reported_as_encoding_errors(url: URL) -> None:
     engine = create_engine(url)
 

@@ -21,10 +21,7 @@ OPTIONS: dict[str, Any] = {"isolation_level": "AUTOCOMMIT", "skip_autocommit_rol
 
 @pytest.fixture
 def engine(tmp_path: Path) -> Iterator[Engine]:
-    try:
-        engine = create_engine(f"sqlite:///{tmp_path}/shop.sqlite", **OPTIONS)
-    except TypeError:
-        pytest.skip("the option needs SQLAlchemy 2.0.43")
+    engine = create_engine(f"sqlite:///{tmp_path}/shop.sqlite", **OPTIONS)
     Base.metadata.create_all(engine)
     yield engine
     engine.dispose()

@@ -231,7 +231,7 @@ def test_an_expired_row_is_refused_before_pydantic_has_built_the_schema(session,
 
 def test_an_expired_row_is_refused_in_a_recursive_type(session, pear):
     class Bundle(BaseModel):
-        parts: list["Bundle | Product"]
+        parts: list[Bundle | Product]
 
     with pytest.raises(qstore.InvalidInput, match=ADVICE):
         stores.localkv(session).typed(Bundle).put("fruit", Bundle(parts=[Bundle(parts=[pear])]))

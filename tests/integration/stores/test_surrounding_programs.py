@@ -74,7 +74,7 @@ def test_exception_of_a_signal_handler_ends_a_call_that_waits_for_the_write_lock
         assert not kv.exists("key")
 
 
-@pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")  # from sqlite3, since Python 3.13
+@pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")  # from sqlite3
 @only_linux
 @pytest.mark.parametrize("repository", REPOSITORIES)
 def test_store_without_a_reference_closes_its_files(repository: Any, tmp_path: Path) -> None:

@@ -25,10 +25,10 @@ class Order(Base):
     cents: Mapped[int] = mapped_column(Computed("total * 100", persisted=True))
     doubled: Mapped[int] = column_property(total * 2)
     next_id: Mapped[int | None] = mapped_column(ForeignKey("watched_orders.id"))
-    next: Mapped["Order | None"] = relationship(foreign_keys=next_id, remote_side="Order.id", post_update=True)
+    next: Mapped[Order | None] = relationship(foreign_keys=next_id, remote_side="Order.id", post_update=True)
     whole_id: Mapped[int | None] = mapped_column(ForeignKey("watched_orders.id"))
-    parts: Mapped[list["Order"]] = relationship(foreign_keys=whole_id, post_update=True)
-    lines: Mapped[list["OrderLine"]] = relationship(cascade="all, delete-orphan")
+    parts: Mapped[list[Order]] = relationship(foreign_keys=whole_id, post_update=True)
+    lines: Mapped[list[OrderLine]] = relationship(cascade="all, delete-orphan")
 
     __mapper_args__ = {"polymorphic_on": kind, "polymorphic_identity": "order"}  # noqa: RUF012  for SQLAlchemy
 
