@@ -30,7 +30,7 @@ from qstore.calls.places import Tables, rows_in, stored_name
 from qstore.calls.rows import NO_TIME, History, Part, Sql, constant
 from qstore.formats.naming import Naming
 from qstore.orm import call_functions as sql
-from qstore.orm.json import document
+from qstore.orm.documents import document
 
 
 def view_sql(queues: Sequence[Tables], dialect: Dialect, limit: int | None = None) -> str:

@@ -19,15 +19,18 @@ def document(text: str) -> str:
 
     Beyond 100 levels, MySQL's `json_valid` raises an error. So a text that closes many levels at once is not parsed.
     """
-    is_deep = f"instr(replace({text}, char(125 USING utf8mb4), ']'), repeat(']', 50)) > 0"
+    is_deep = f"instr(replace(CAST({text} AS BINARY), x'7d', x'5d'), repeat(x'5d', 50)) > 0"
     # Only MariaDB runs these comments. They turn each fault into one that it notices.
     checked = f"/*M! regexp_replace( */ {text} /*M! , _utf8mb4 x'{_FAULTS.encode().hex()}', '!') */"
     return f"CASE WHEN {is_deep} THEN NULL WHEN json_valid({checked}) THEN {text} END"
 
 
-def matches(text: str, pattern: str) -> str:
-    """Return SQL for whether a whole text matches a regular expression. `$` alone would allow a final line break."""
-    return f"{text} REGEXP '^({pattern})$(?![[:space:]])'"
+def if_matches(text: str, pattern: str) -> str:
+    """Return SQL for a text if all of it matches a regular expression, or else for NULL.
+
+    `$` alone would allow a final line break. Only MariaDB runs the comments. It gives an empty text without a match.
+    """
+    return f"/*M! nullif( */ regexp_substr({text}, '^({pattern})$(?![[:space:]])') /*M! , '') */"
 
 
 def from_microseconds(number: str) -> str:

@@ -43,8 +43,8 @@ from qstore.explore.rows.step_fields import CallSteps, StepFields, is_shown, ste
 from qstore.formats.naming import Naming
 from qstore.orm import call_functions as sql
 from qstore.orm import mysql
+from qstore.orm.documents import document
 from qstore.orm.functions import define
-from qstore.orm.json import document
 
 COLUMNS = (
     Column("ref", "text"),
