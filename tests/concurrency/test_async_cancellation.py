@@ -215,6 +215,8 @@ async def _each_statement(kind: str, directory: Path) -> None:
                 if at.at is not None and takes:
                     assert model.held(operation.store) == held_before, (name, at.at)
                     assert ending or rows == 0, (name, at.at)
+                elif stores.end is not None and not ending:  # a write of one statement has no savepoint there
+                    assert rows in (0, operation.rows), (name, at.at)
                 else:
                     assert rows == (operation.rows if ending else 0), (name, at.at)
                 if rows:

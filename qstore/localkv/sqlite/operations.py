@@ -75,9 +75,7 @@ def put(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -
     """Insert or overwrite a key. Returns True."""
     expires_at = None if ttl is None else _expiry(tx, ttl)
     version = uuid4().hex if is_v2 else None
-    tx.change(statements.PUT[is_v2], key=key, value=value, expires_at=expires_at, version=version)
-    if units := units_to_sweep(len(value)):
-        _sweep(tx, units)
+    _change_key(tx, statements.PUT[is_v2], len(value), key=key, value=value, expires_at=expires_at, version=version)
     return True
 
 
@@ -110,9 +108,8 @@ def increment(tx: Transaction, is_v2: bool, key: str, by: int, ttl: int | None) 
     total = int(found) + by if NUMBER.fullmatch(found) else None
     if total is None or abs(total) > HIGHEST_INTEGER:
         raise not_a_number_error(key)
-    tx.change(statements.INCREMENT[is_v2], key=key, value=b"%d" % total, version=uuid4().hex if is_v2 else None)
-    if units := units_to_sweep(0):
-        _sweep(tx, units)
+    version = uuid4().hex if is_v2 else None
+    _change_key(tx, statements.INCREMENT[is_v2], 0, key=key, value=b"%d" % total, version=version)
     return total
 
 
@@ -207,10 +204,21 @@ def _put_if(
     now = milliseconds(tx.now())
     expires_at = None if ttl is None else min(now + ttl, HIGHEST_INTEGER)
     version = uuid4().hex if is_v2 else None
-    changed = tx.change(statement, key=key, value=value, expires_at=expires_at, version=version, now=now, **condition)
-    if changed and (units := units_to_sweep(len(value))):
-        _sweep(tx, units)
-    return changed == 1
+    return _change_key(
+        tx, statement, len(value), key=key, value=value, expires_at=expires_at, version=version, now=now, **condition
+    )
+
+
+def _change_key(tx: Transaction, statement: Statement, size: int, **binds: object) -> bool:
+    """Write a value of `size` bytes, and sometimes sweep. Returns whether the statement has changed the key."""
+    units = units_to_sweep(size)
+    if not units:
+        return tx.change(statement, **binds) == 1
+    with tx.atomic():
+        is_changed = tx.change(statement, **binds) == 1
+        if is_changed:
+            _sweep(tx, units)
+    return is_changed
 
 
 def sweep_for_worker(tx: Transaction, units: int) -> int:

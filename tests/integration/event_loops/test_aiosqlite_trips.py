@@ -15,7 +15,8 @@ from sqlalchemy import Connection, event
 from sqlalchemy.exc import DatabaseError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 
-from qstore import AsyncLocalQueueRepository, LocalQueueRepository, migrate
+from qstore import AsyncLocalKvRepository, AsyncLocalQueueRepository, LocalQueueRepository, migrate
+from qstore.localkv import sweep
 from tests.support.backends import MOUNTED
 from tests.support.cancelling import Tracing
 from tests.support.write_lock import is_free
@@ -45,10 +46,16 @@ async def driver_of(connection: AsyncConnection) -> Any:
     return (await connection.get_raw_connection()).driver_connection
 
 
+async def put(connection: AsyncConnection) -> bool:
+    return await AsyncLocalKvRepository(connection, naming=MOUNTED).put("key", b"value")
+
+
+@pytest.mark.parametrize("write", [send, put])
 @pytest.mark.parametrize("check_same_thread", [False, True])
-def test_lock_and_savepoint_take_three_trips_and_listeners_see_the_insert(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, check_same_thread: bool
+def test_the_lock_takes_one_trip_and_listeners_see_the_insert(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, check_same_thread: bool, write: Any
 ) -> None:
+    monkeypatch.setattr(sweep, "draw", lambda: 1)
     trips, seen = list[object](), list[str]()
     execute: Any = aiosqlite.Connection._execute  # every trip passes this private method
 
@@ -64,13 +71,32 @@ def test_lock_and_savepoint_take_three_trips_and_listeners_see_the_insert(
             monkeypatch.setattr(aiosqlite.Connection, "_execute", counted)
             for _ in ("the send begins the transaction", "the transaction has begun"):
                 trips.clear()
-                await send(connection)
-                assert len(trips) <= 3 + 3  # SQLAlchemy takes three for the INSERT
+                await write(connection)
+                assert len(trips) <= 1 + 3  # SQLAlchemy takes three for the INSERT
             assert seen == ["INSERT", "INSERT"]
             assert not is_free(tmp_path / "app.sqlite")
             [row] = await driver.execute_fetchall("PRAGMA busy_timeout")
             assert row["timeout"] == 7000
 
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("options", [{}, {"if_not_exists": True}])
+def test_a_put_whose_sweep_fails_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: Any) -> None:
+    def authorize(action: int, *_: object) -> int:
+        return sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_DELETE else sqlite3.SQLITE_OK
+
+    async def main() -> None:
+        async with connected(tmp_path / "app.sqlite") as connection:
+            kv = AsyncLocalKvRepository(connection, naming=MOUNTED)
+            driver = await driver_of(connection)
+            await driver._execute(driver._conn.set_authorizer, authorize)
+            with pytest.raises(DatabaseError, match="not authorized"):
+                await kv.put("key", b"value", **options)
+            await connection.commit()
+            assert await kv.get("key") is None
+
+    monkeypatch.setattr(sweep, "draw", lambda: 0)
     asyncio.run(main())
 
 
@@ -83,7 +109,7 @@ def test_error_of_a_savepoint_is_an_error_of_sqlalchemy(tmp_path: Path) -> None:
             driver = await driver_of(connection)
             await driver._execute(driver._conn.set_authorizer, authorize)  # public only since aiosqlite 0.22
             with pytest.raises(DatabaseError, match="not authorized"):
-                await send(connection)
+                await AsyncLocalQueueRepository(connection, naming=MOUNTED).send_many(["text", "text"])
             assert not connection.invalidated
 
     asyncio.run(main())
