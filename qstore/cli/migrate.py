@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import StrEnum, auto
 from typing import Annotated
 
@@ -11,14 +11,16 @@ import typer
 from sqlalchemy import Engine
 
 from qstore import migrate as migrations
-from qstore.backends.database.errors import display_name
+from qstore.backends.binds import reading
+from qstore.backends.database.errors import display_name, translating_errors
+from qstore.backends.database.inspection import inspect_store
 from qstore.backends.files import marker_of
 from qstore.backends.urls import is_directory
 from qstore.cli.databases import Options, open_databases
 from qstore.cli.output import Json, Place, Prefix, Queue, Schema, naming_of, print_json
 from qstore.common.validation import check_choice
 from qstore.discovery.search import list_stores
-from qstore.errors import InvalidInput
+from qstore.errors import FormatError, InvalidInput
 from qstore.formats import ALL_FORMATS, formats_of, revisions_by_id
 from qstore.formats.naming import SERVER, Naming, default_naming
 from qstore.repository.open_store import upgrade_activity
@@ -135,11 +137,24 @@ def _with_usual_options(run: Callable[[Options, bool], None]) -> None:
 
 @_with_usual_options
 def current(options: Options, json: bool) -> None:
-    """Print the revisions that qstore has recorded.
+    """Print the revision of each store, and the marker of its format.
 
-    It has none for stores that your own Alembic revisions or create_all have created.
+    If your own Alembic revisions or create_all have created a store, its tables tell the revision. With --json, the
+    command prints only the revisions.
     """
-    _print_revisions(options, json)
+    markers = {}
+    for engine, naming, stores, names in open_databases(options):
+        with translating_errors(engine), reading(engine) as connection:
+            for kind in stores or ALL_FORMATS:
+                with suppress(FormatError):  # a native file has one store, and the others do not recognize its tables
+                    state = inspect_store(connection, naming, kind)
+                    if state.tables - {"meta"}:
+                        markers[_with_name(state.revision or state.revision_of_tables, names)] = state.format.marker
+    if json:
+        print_json(sorted(markers))
+    else:
+        lines = [f"{revision} (marker {markers[revision]})" for revision in sorted(markers)]
+        typer.echo("\n".join(lines) or "no store found")
 
 
 @_with_usual_options
@@ -243,8 +258,14 @@ def _print_revisions(options: Options, json: bool) -> None:
         for revision in migrations.current(engine, naming=naming):
             kind = revision.partition(".")[0]
             if not (options.stores or options.queue) or kind in (stores or ()):
-                noted.add(revision if names.get(kind, kind) == kind else f"{names[kind]}: {revision}")
+                noted.add(_with_name(revision, names))
     if json:
         print_json(sorted(noted))
     else:
         typer.echo("\n".join(sorted(noted)) or "no revision recorded")
+
+
+def _with_name(revision: str, names: dict[str, str]) -> str:
+    """Put the name of its store before a revision, unless that name is the kind of the store."""
+    kind = revision.partition(".")[0]
+    return revision if names.get(kind, kind) == kind else f"{names[kind]}: {revision}"

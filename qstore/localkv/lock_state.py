@@ -245,7 +245,9 @@ class BaseLock:
             raise InvalidInput(
                 "bind",
                 "expected an engine, a sessionmaker or an opened store for a lock, found a session or connection, whose"
-                " writes others see only after its commit. Use stores.localkv(engine).lock(…)",
+                " writes others see only after its commit. Use stores.localkv(engine).lock(…). "
+                "If a test has bound your sessionmaker to a connection, pass the engine, or a store from"
+                " LocalKvRepository.open",
             )
         self._kv = localkv
         self._name = check_text("name", name, at_most=LONGEST_NAME)

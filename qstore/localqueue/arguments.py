@@ -41,7 +41,7 @@ def encode_payload(payload: object, limit: int, adapter: TypeAdapter[Any] | None
         return "json", payload.encode(limit)
     if isinstance(payload, BaseModel):
         return "json", dump_model("payload", payload, at_most=limit)
-    return "json", dump_json("payload", payload, at_most=limit)
+    return "json", dump_json("payload", payload, at_most=limit, as_event_data=True)
 
 
 def check_duration(field: str, duration: Seconds) -> int:

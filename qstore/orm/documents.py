@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import reduce
 from typing import Any, Literal
 
-from sqlalchemy import BinaryExpression, Grouping, Label, TypeCoerce, case, literal_column
+from sqlalchemy import BinaryExpression, Grouping, Label, Text, TypeCoerce, case, literal_column
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.types import NullType
 
@@ -73,15 +73,15 @@ def stored_json(text: Sql, payload_type: Sql | None = None) -> Sql:
     def parsed(parse: Function, quote: Function) -> Sql:
         if payload_type is None:
             return parse(text)
-        by_type = (literal_column("'json'"), parse(text)), (literal_column("'text'"), quote(text))
-        return case(*by_type, value=payload_type)
+        is_json, is_text = literal_column("'json'", Text), literal_column("'text'", Text)
+        return case((is_json, parse(text)), (is_text, quote(text)), value=payload_type)
 
     forms = parsed(document, _string), parsed(_quick, _quick_string), parsed(_unchecked, _quick_string)
     json: Sql = _Stored(*forms)
     return json
 
 
-def in_form(json: Sql, form: Form) -> Sql | None:
+def in_form(json: object, form: Form) -> Sql | None:
     """Return a `stored_json`, or a value in it, in another form. None for other JSON, such as a subquery's column."""
     match json:
         case BinaryExpression():

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import json
 import math
+from datetime import date, time
+from uuid import UUID
+
+from pydantic_core import to_jsonable_python
 
 from qstore.common.scalars import plain_number
 from qstore.errors import InvalidInput, InvalidType, PayloadTooLarge, short_repr
@@ -15,19 +19,27 @@ MOST_VALUES = 1_000_000
 MOST_BYTES = 128 * 2**20
 """An oversized value is measured exactly up to this size. More would take too much memory."""
 
+_AS_TEXT = (UUID, date, time)
+"""The types that the untyped fields of an event convert to text. `date` includes `datetime`."""
+
+
+def _to_plain(value: object) -> object:
+    return to_jsonable_python(value) if isinstance(value, _AS_TEXT) else plain_number(value)
+
+
 _ENCODER = json.JSONEncoder(
-    ensure_ascii=False, allow_nan=False, check_circular=False, separators=(",", ":"), default=plain_number
+    ensure_ascii=False, allow_nan=False, check_circular=False, separators=(",", ":"), default=_to_plain
 )
 
 
-def dump_json(field: str, value: object, *, at_most: int) -> str:
+def dump_json(field: str, value: object, *, at_most: int, as_event_data: bool = False) -> str:
     """Convert a plain value to compact JSON. Keeps the order of keys, and does not escape Unicode characters.
 
     InvalidInput for NaN and infinity. InvalidType for a value or key with a type that JSON does not have.
-    PayloadTooLarge for more than `at_most` bytes.
+    PayloadTooLarge for more than `at_most` bytes. `as_event_data`: convert a UUID, date, time or datetime to text.
     """
     try:
-        if loss := _TypeCheck(field, at_most).loss(value):
+        if loss := _TypeCheck(field, at_most, _AS_TEXT if as_event_data else ()).loss(value):
             raise loss.error(field)
         dumped = _ENCODER.encode(value)
     except RecursionError as error:
@@ -53,8 +65,9 @@ def check_size(field: str, text: str, at_most: int) -> str:
 class _TypeCheck:
     """Checks the types in a value. It also counts items and bytes, so that it stops early in a far too large value."""
 
-    def __init__(self, field: str, at_most: int) -> None:
+    def __init__(self, field: str, at_most: int, further_types: tuple[type, ...]) -> None:
         self._field = field
+        self._further_types = further_types
         self._at_most = at_most
         self._values = 0
         self._bytes = 0
@@ -76,7 +89,7 @@ class _TypeCheck:
             for index, child in enumerate(value):
                 if loss := self.loss(child):
                     return loss.under(index)
-        elif value is not None and (loss := _loss_of_number(value)):
+        elif value is not None and (loss := _loss_of_number(value)) and not isinstance(value, self._further_types):
             return loss
         self._values += 1
         if (self._values > MOST_VALUES or self._bytes > MOST_BYTES) and self._values + self._bytes > self._at_most:

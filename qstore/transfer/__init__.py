@@ -8,6 +8,7 @@ The returned numbers do not include these rows.
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable
 from contextlib import ExitStack
 
@@ -80,11 +81,13 @@ def export(
 
     Each database is read from one snapshot, and other processes can write to it meanwhile. The file appears when
     it is complete. InvalidInput if the file exists. `overwrite=True` replaces an earlier export, but no other file.
-    A name that ends with `.gz` is compressed. `file` can also be a binary stream, which stays open.
-    `naming`, `queue`, `track` and `warn`: as for `copy`.
+    A name that ends with `.gz` is compressed. `file` can also be a binary stream, which stays open. It gets only
+    ASCII, with JSON's escapes, so that no shell can change a character. `naming`, `queue`, `track` and `warn`: as for
+    `copy`.
     """
     with open_output(file, overwrite=overwrite) as lines, ExitStack() as closing:
-        return write_file(lines, _source(source, closing, naming, queue, warn), track)
+        rows = _source(source, closing, naming, queue, warn)
+        return write_file(lines, rows, track, only_ascii=not isinstance(file, (str, os.PathLike)))
 
 
 def import_(

@@ -25,7 +25,7 @@ from qstore.backends.database.errors import in_one_line
 from qstore.backends.dialects import sql_of
 from qstore.calls.limits.keys import fitted_token
 from qstore.discovery import StoreLocation
-from qstore.errors import InvalidInput
+from qstore.errors import InvalidInput, short_repr
 from qstore.migrate import cancelled_ids
 from qstore.stores import ACTIVITY, LOCALKV
 from qstore.transfer.activity_tables import ACTIVITY_TABLES, ATTEMPTS, SIGNALS, TASK_PAUSES, ActivityTable, Row
@@ -192,6 +192,8 @@ class ActivityWriter:
         """For each queue and table: the key of each row that the target has, and the attempts that the row counts."""
         self._written: dict[tuple[str, str], set[int]] = {}
         """For each queue and table: the hashes of the rows that were written, for `finish`."""
+        self._left_out: set[str] = set()
+        """The paused tasks, if the target cannot have tasks."""
         task_pauses: dict[object, dict[object, int]] = {}  # the queues of one activity store share these rows
         for name, part in self._parts.items():
             for kind in part.tables:
@@ -219,6 +221,7 @@ class ActivityWriter:
             if part is None or (is_later and not part.has_revision):
                 raise InvalidInput("source", f"found the row {line}, but the first line counts none of its kind")
             if kind not in part.tables:  # the pause of a task would pause the queue of a native file
+                self._left_out.add(line.row["queue"].removeprefix(TASK_PAUSE))
                 continue
             store = self._stores[line.store]
             row = kind.checked(line)
@@ -240,6 +243,14 @@ class ActivityWriter:
         for location, added in rows.values():
             with location.reading() as connection:
                 connection.execute(kind.at(location).insert(), added)
+
+    def warnings(self) -> list[str]:
+        """Return a sentence for each pause that the target has not got."""
+        return [
+            f"The pause of the task {short_repr(task)} is left out, because a data directory or a file with one store"
+            " has no tasks. Pause the task again when you copy its queue into an application's database."
+            for task in sorted(self._left_out)
+        ]
 
     def finish(self) -> None:
         """Compare the stored rows with the written ones, and let new attempts get higher ids."""

@@ -47,6 +47,7 @@ NAMES = {
     "sqlalchemy.sql.annotation": ["_annotations"],
     "sqlalchemy.sql.compiler": ["column_keys", "ctes", "dml_compile_state"],
     "sqlalchemy.sql.dml": ["_ordered_values", "_post_values_clause", "_values"],
+    "sqlalchemy.sql.schema": ["_use_schema_map"],
     "sqlalchemy.sql.selectable": ["_prefixes"],
     "sqlalchemy.sql.type_api": ["_variant_mapping"],
     "sqlalchemy.util": ["await_", "await_only", "greenlet_spawn"],

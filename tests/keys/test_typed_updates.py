@@ -7,7 +7,7 @@ from typing import Literal
 import pytest
 from pydantic import AliasChoices, BaseModel, Field
 
-from qstore import AsyncLocalKvRepository
+from qstore import ABSENT, AsyncLocalKvRepository
 
 only_sqlite = pytest.mark.parametrize("kv_url", ["sqlite"], indirect=True)
 
@@ -104,3 +104,28 @@ def test_a_key_that_the_type_has_read_does_not_stay_with_its_old_value(kv):
 
     assert new == [{"cents": 9}, {"cents": 1, "currency": "EUR"}]
     assert updated(kv, {"total": 1}, lambda _: Price(cents=2), Price) == {"cents": 2}
+
+
+def test_absent_deletes_a_key_or_leaves_it_absent(kv):
+    seats = kv.typed(int)
+
+    def take_seat(left):
+        return ABSENT if left in (None, 1) else left - 1
+
+    seats.put("concert", 2)
+    assert seats.update("concert", take_seat) == 1
+    for _ in ("deletes the key", "leaves it absent"):
+        assert seats.update("concert", take_seat) is ABSENT
+        assert not kv.exists("concert")
+
+
+def test_absent_deletes_no_value_that_another_writer_has_just_stored(kv):
+    seats = kv.typed(int)
+    seats.put("concert", 1)
+
+    def take_seat(left):
+        if left == 1:
+            seats.put("concert", 5)
+        return ABSENT if left == 1 else left - 1
+
+    assert seats.update("concert", take_seat) == 4

@@ -8,6 +8,7 @@ import pytest
 from pydantic import BaseModel
 
 from qstore import (
+    ABSENT,
     AsyncLocalKvRepository,
     AsyncLocalQueueRepository,
     InvalidInput,
@@ -29,10 +30,16 @@ def test_sync(tmp_path: Path) -> None:
 
     def handle_number(message: ReceivedMessage[int]) -> None: ...
 
+    def give_number(mail: Mail | None) -> int:
+        return 1
+
     with LocalKvRepository.open(tmp_path) as kv, LocalQueueRepository.open(tmp_path).typed(Mail) as mails:
         drafts = kv.typed(Mail)
         assert assert_type(drafts.get("ada"), Mail | None) is None
         mails.send(assert_type(drafts.update("ada", lambda mail: mail or Mail()), Mail))
+        assert drafts.update("ada", lambda mail: ABSENT if mail else Mail()) is ABSENT
+        with pytest.raises(InvalidInput):
+            drafts.update("ada", give_number)  # type: ignore[arg-type,type-var,unused-ignore]
         assert assert_type(mails.peek()[0].payload, Mail) == Mail()
         assert Worker(mails, handle).drain() == 1
         Worker(mails, handle_number)  # type: ignore[arg-type]

@@ -1,6 +1,6 @@
-"""The pool that the repositories on an application's engine share, beside the engine's own pool.
+"""The pool that repositories, tasks and views on an application's engine share, beside the engine's own pool.
 
-A request keeps a connection of the engine for its session. If its repositories needed a second one from the same pool,
+A request keeps a connection of the engine for its session. If its operations needed a second one from the same pool,
 a burst of requests would wait for each other until the pool times out.
 
 The pool belongs to the engine's pool, and ends with it. So whatever the application does for a fork or for another
@@ -67,6 +67,11 @@ def on_mounted_pool(engine: Engine, new_pool: Callable[[Engine], SidePool]) -> E
         vars(pool)["dispose"] = pools.dispose
         mounted = pools.of_processes.setdefault(os.getpid(), new_pool(engine))
     return mounted.remembered_engine_like(engine, _ENGINE)
+
+
+def on_own_pool(engine: Engine) -> Engine:
+    """Return an engine for which `on_mounted_pool` chooses the application's own pool."""
+    return with_pool(engine, engine.pool) if _needs_second_pool(engine) else engine
 
 
 def after_refusal(engine: Engine, error: Exception, started_at: float) -> Engine | None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from traceback import walk_stack
 from typing import Any, Literal, NamedTuple
 
-from sqlalchemy import Alias, ColumnElement, FromClause
+from sqlalchemy import Alias, ColumnElement, FromClause, Table
 from sqlalchemy.orm import Mapper, Session
 from sqlalchemy.sql.compiler import SQLCompiler
 
@@ -98,3 +98,10 @@ def is_in_flush() -> bool:
 def is_flush_of_objects(context: Any) -> bool:
     """Whether a flush runs a statement to write objects. Such a statement has the model's cache as an option."""
     return context.execution_options.get("compiled_cache") is not None and is_in_flush()
+
+
+class TableWithoutSchemaMap(Table):
+    """A table that gets no schema from a `schema_translate_map`, as a subquery gets none."""
+
+    inherit_cache = True
+    _use_schema_map = False

@@ -11,6 +11,7 @@ from qstore.discovery import StoreLocation
 from qstore.explore.rows import states
 from qstore.explore.rows.columns import Column, Kind
 from qstore.explore.rows.states import between, microseconds
+from qstore.queues.states import PARKED
 from qstore.stores import LOCALKV, LOCALQUEUE, TRANSPORT
 
 Payload = Literal["bytes", "text", "json"]
@@ -52,7 +53,8 @@ QUEUED_STATE = Column("state", "word", states.queued)
 NOW = ":now_microseconds"
 
 
-_HELD = "locked_by IS NOT NULL AND lock_expiry IS NOT NULL"
+_LEASED = f"locked_by <> '{PARKED}' AND lock_expiry IS NOT NULL"
+_RECEIVED = "visible_at > :now AND receipt_handle IS NOT NULL"
 
 KINDS = {
     "messages": _Kind(
@@ -66,7 +68,7 @@ KINDS = {
             Column("event", "payload"),
             Column("locked_by", "text"),
             instant("lock_expiry", 1),
-            Column("lease_left", "duration", _time_left("lock_expiry", 1, _HELD)),
+            Column("lease_left", "duration", _time_left("lock_expiry", 1, _LEASED)),
         ),
     ),
     "groups": _Kind(
@@ -123,7 +125,7 @@ KINDS = {
             instant("enqueued_at", 1000),
             Column("age", "duration", lambda sql: _age(sql, "enqueued_at", 1000)),
             instant("visible_at", 1000),
-            Column("lease_left", "duration", _time_left("visible_at", 1000, "visible_at > :now")),
+            Column("lease_left", "duration", _time_left("visible_at", 1000, _RECEIVED)),
             Column("attempt", "integer"),
             Column("receipt_handle", "text"),
         ),

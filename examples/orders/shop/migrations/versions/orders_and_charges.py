@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+# mypy: disable-error-code="attr-defined"
 import sqlalchemy as sa
 from alembic import op
 
@@ -15,9 +16,9 @@ depends_on = None
 
 def upgrade() -> None:
     """Go to this revision."""
-    op.create_qstore("localkv.v1", "activity.v1.1", prefix="qstore_")  # type: ignore[attr-defined]  # registered by qstore
-    op.create_qstore("transport.v1.2", prefix="qstore_orders_")  # type: ignore[attr-defined]  # registered by qstore
-    op.create_qstore("localqueue.v1.2", prefix="qstore_reports_")  # type: ignore[attr-defined]  # registered by qstore
+    op.create_qstore("localkv.v1", "activity.v1.1", prefix="qstore_")
+    op.create_qstore("transport.v1.2", prefix="qstore_orders_")
+    op.create_qstore("localqueue.v1.2", prefix="qstore_reports_")
     op.create_table(
         "orders",
         sa.Column("id", sa.String(), nullable=False),
@@ -44,10 +45,12 @@ def upgrade() -> None:
 
 def downgrade() -> None:
     """Go back to the one before."""
+    op.drop_qstore("transport.v1.2", prefix="qstore_orders_", check_only=True)
+    op.drop_qstore("localkv.v1", "activity.v1.1", prefix="qstore_", check_only=True)
+    op.drop_qstore("localqueue.v1.2", prefix="qstore_reports_")
+    op.drop_qstore("transport.v1.2", prefix="qstore_orders_")
+    op.drop_qstore("localkv.v1", "activity.v1.1", prefix="qstore_")
     op.drop_table("balances")
     op.drop_index(op.f("ix_charges_order_id"), table_name="charges")
     op.drop_table("charges")
     op.drop_table("orders")
-    op.drop_qstore("localqueue.v1.2", prefix="qstore_reports_")  # type: ignore[attr-defined]  # registered by qstore
-    op.drop_qstore("transport.v1.2", prefix="qstore_orders_")  # type: ignore[attr-defined]  # registered by qstore
-    op.drop_qstore("localkv.v1", "activity.v1.1", prefix="qstore_")  # type: ignore[attr-defined]  # registered by qstore

@@ -1,0 +1,137 @@
+"""Times the ways to read the stores, each beside plain SQL that gives the same answer if all rows are valid.
+
+    python -m tests.benchmarks.reading URL [--rows 100000] [--rounds 3] [--only REGEX]
+
+The database must be empty. A figure is the best of the rounds, in which both sides take turns.
+"""
+
+import argparse
+import json
+import re
+import time
+from datetime import UTC, datetime
+from itertools import batched
+
+import pandas as pd
+from sqlalchemy import MetaData, create_engine, func, select, text
+
+import qstore
+
+metadata = MetaData()
+stores = qstore.mount(metadata)
+tasks = qstore.Tasks(metadata)
+
+QUEUE, MESSAGES, KV = "qstore_localqueue_messages", "qstore_transport_messages", "qstore_localkv_kv"
+CALLS = "qstore_default_localqueue_messages"
+
+FIELD = {
+    "sqlite": lambda column, *path: f"json_extract(CAST({column} AS TEXT), '$.{'.'.join(path)}')",
+    "postgresql": lambda column, *path: f"CAST({column} AS jsonb) #>> '{{{','.join(path)}}}'",
+    "mysql": lambda column, *path: f"json_unquote(json_extract(CONVERT({column} USING utf8mb4), '$.{'.'.join(path)}'))",
+}
+
+
+@tasks.task(name="charge")
+def charge(order_id: int, to: str) -> None: ...
+
+
+def fill(engine, rows):
+    metadata.create_all(engine)
+    for numbers in batched(range(rows), 5000, strict=False):
+        orders = [{"order_id": number % 2000, "to": f"ada{number % 50}"} for number in numbers]
+        events = [(order["to"], qstore.Event(kind="paid", data=order)) for order in orders]
+        stores.localqueue(engine).send_many(orders)
+        stores.transport(engine).publish_many(events)
+        stores.localkv(engine).put_many(
+            {f"order:{n}": json.dumps(o).encode() for n, o in zip(numbers, orders, strict=True)}
+        )
+        charge.send_many(engine, orders)
+    with engine.begin() as connection:
+        tables = f"TABLE {QUEUE}, {MESSAGES}, {KV}, {CALLS}" if engine.name == "mysql" else ""
+        connection.execute(text(f"ANALYZE {tables}"))
+
+
+def ways(engine, view):
+    """Return pairs of functions by name: qstore's way, and the plain one."""
+    field = FIELD[engine.name]
+    value = "convert_from(value, 'UTF8')" if engine.name == "postgresql" else "value"
+    now = int(time.time() * 1000)
+    message, published, entry, call = stores.QueueMessage, stores.TransportMessage, stores.KvEntry, tasks.Call
+
+    def fetch(query):
+        with engine.connect() as connection:
+            return connection.execute(text(query) if isinstance(query, str) else query).all()
+
+    def count(model, condition, plain):
+        return lambda: fetch(select(func.count()).select_from(model).where(condition)), lambda: fetch(plain)
+
+    def frame(read, plain):
+        return read, lambda: pd.read_sql(text(plain), engine)
+
+    def sql_view(query, plain):
+        return lambda: pd.read_sql(text(query), view.engine), lambda: pd.read_sql(text(plain), engine)
+
+    ready = f"SELECT count(*) FROM {QUEUE} WHERE visible_at <= {now}"
+    of_ada = f"WHERE {field('payload_data', 'data', 'to')} = 'ada7'"
+    by_group = f"SELECT group_id, count(*), min(seq) FROM {MESSAGES} GROUP BY group_id"
+    return {
+        "model: state": count(message, message.state == "ready", ready),
+        "model: _utc": count(message, message.visible_at_utc <= datetime.now(UTC), ready),
+        "model: is_expired": count(entry, entry.is_expired, f"SELECT count(*) FROM {KV} WHERE expires_at <= {now}"),
+        "model: nested field": count(
+            published,
+            published.payload["data"]["to"] == "ada7",
+            f"SELECT count(*) FROM {MESSAGES} WHERE {field('event', 'data', 'to')} = 'ada7'",
+        ),
+        "model: value_json": count(
+            entry, entry.value_json["to"] == "ada7", f"SELECT count(*) FROM {KV} WHERE {field(value, 'to')} = 'ada7'"
+        ),
+        "model: Call.arguments": count(call, call.arguments["to"] == "ada7", f"SELECT count(*) FROM {CALLS} {of_ada}"),
+        "frame: queue": frame(lambda: view.queue(queue="localqueue"), f"SELECT * FROM {QUEUE}"),
+        "frame: queue by field": frame(
+            lambda: view.queue(queue="default", fields={"data.to": "ada7"}), f"SELECT * FROM {CALLS} {of_ada}"
+        ),
+        "frame: messages": frame(view.messages, f"SELECT * FROM {MESSAGES}"),
+        "frame: groups": frame(view.groups, by_group),
+        "frame: keys": frame(lambda: view.keys(payload="bytes"), f"SELECT * FROM {KV}"),
+        "frame: calls by argument": frame(
+            lambda: view.calls(arguments={"to": "ada7"}), f"SELECT * FROM {CALLS} {of_ada}"
+        ),
+        "SQL view: queue": sql_view(
+            "SELECT count(*) FROM qstore_queue_view WHERE queue = 'localqueue' AND state = 'ready'", ready
+        ),
+        "SQL view: messages": sql_view("SELECT * FROM qstore_messages_view", f"SELECT * FROM {MESSAGES}"),
+        "SQL view: keys": sql_view("SELECT * FROM qstore_keys_view", f"SELECT * FROM {KV}"),
+        "SQL view: calls": sql_view(
+            "SELECT task, count(*) FROM qstore_calls_view GROUP BY task",
+            f"SELECT {field('payload_data', 'kind')}, count(*) FROM {CALLS} GROUP BY 1",
+        ),
+    }
+
+
+def seconds(function):
+    began = time.perf_counter()
+    function()
+    return time.perf_counter() - began
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("url")
+    parser.add_argument("--rows", type=int, default=100_000, help="0 uses the rows of an earlier run")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--only", default="")
+    options = parser.parse_args()
+    engine = create_engine(options.url)
+    fill(engine, options.rows)
+    with qstore.open_view(engine) as view:
+        for name, sides in ways(engine, view).items():
+            if re.search(options.only, name):
+                rounds = [[seconds(side) for side in sides] for _ in range(options.rounds)]
+                ours, plain = map(min, zip(*rounds, strict=True))
+                print(f"{name:26} {ours * 1000:7.0f} ms, plain {plain * 1000:6.0f} ms: {ours / plain:5.1f}", flush=True)
+    engine.dispose()
+
+
+if __name__ == "__main__":
+    main()
