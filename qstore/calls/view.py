@@ -120,7 +120,8 @@ def _in_queues(queues: Sequence[Tables], limit: int | None) -> Select[Any]:
         "sent_at": func.coalesce(sql.sent_at_in(parsed.c.message), parsed.c.stored_sent_at),
         "first_start": sql.started_at_in(parsed.c.message),
     }
-    return _select(_as_stored(parsed) | fields).where(task != constant(""))
+    query = _select(_as_stored(parsed) | fields).where(task != constant(""))
+    return query.prefix_with("/*+ NO_MERGE(parsed) */", dialect="mysql")  # otherwise, each field validates the JSON
 
 
 def _in_history(queues: Sequence[Tables], limit: int | None) -> Select[Any]:

@@ -15,6 +15,7 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.engine import ExceptionContext, ExecutionContext
 
 from qstore.backends.backend import backend_of
+from qstore.backends.database.dialect import has_one_writer
 from qstore.formats.naming import MYSQL
 
 Queries = dict[str, Callable[[Connection, int | None], str]]
@@ -85,8 +86,10 @@ def _with_definitions(
     limit = None
     if connection.dialect.name in MYSQL:  # it computes a whole UNION, unless that has a limit of its own
         limit = _limit_of_plain_query(after, parameters)
+    # SQLite computes each column of a UNION in a WITH clause, but only the needed ones of a subquery.
+    form = "{} AS (SELECT * FROM ({}))" if has_one_writer(connection.dialect) else "{} AS ({})"
     clauses = ", ".join(
-        f"{name} AS ({query(connection, limit)})" for name, query in queries.copy().items() if name in named
+        form.format(name, query(connection, limit)) for name, query in queries.copy().items() if name in named
     )
     if not clauses:
         return statement, parameters

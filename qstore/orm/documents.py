@@ -67,8 +67,11 @@ type Form = Literal["quick", "unchecked"]
 """`quick` is only for PostgreSQL 16 and later. `unchecked` fails unless the text is valid JSON."""
 
 
-def stored_json(text: Sql, payload_type: Sql | None = None) -> Sql:
-    """Return the JSON in a stored text, or NULL. If `payload_type` is `text`, the text becomes a JSON string."""
+def stored_json(text: Sql, payload_type: Sql | None = None, *, only_if: Sql | None = None) -> Sql:
+    """Return the JSON in a stored text, or NULL. If `payload_type` is `text`, the text becomes a JSON string.
+
+    `only_if`: the condition without which the text must not be read.
+    """
 
     def parsed(parse: Function, quote: Function) -> Sql:
         if payload_type is None:
@@ -76,8 +79,10 @@ def stored_json(text: Sql, payload_type: Sql | None = None) -> Sql:
         is_json, is_text = literal_column("'json'", Text), literal_column("'text'", Text)
         return case((is_json, parse(text)), (is_text, quote(text)), value=payload_type)
 
-    forms = parsed(document, _string), parsed(_quick, _quick_string), parsed(_unchecked, _quick_string)
-    json: Sql = _Stored(*forms)
+    checked = [parsed(document, _string), parsed(_quick, _quick_string)]
+    if only_if is not None:
+        checked = [case((only_if, form)) for form in checked]
+    json: Sql = _Stored(*checked, parsed(_unchecked, _quick_string))
     return json
 
 
