@@ -10,9 +10,10 @@ from typing import Any
 
 from werkzeug.exceptions import Forbidden
 
+from qstore.common.quoted_values import before_values
 from qstore.common.validation import parse_duration
 from qstore.explore.browse import Browse, Matches
-from qstore.explore.rows.quoted_values import BeforeValues, before_values
+from qstore.explore.rows.quoted_values import BeforeValues
 from qstore.explore.rows.similar import GAP, joined, similar_groups
 
 FILTERS = ("reason", "exact_reason", "digest", "kind", "older_than")

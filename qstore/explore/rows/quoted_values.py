@@ -1,23 +1,15 @@
-"""Finds where an error begins to quote values, so that a page can hide them and a search can skip them."""
+"""Lets a search for an error skip the values that it quotes."""
 
 from __future__ import annotations
 
 from qstore.backends.database.dialect import Dialect
-
-MARKERS = ("[parameters: ", "Failing row contains ", ")=", "input_value=")
-"""The texts after which SQLAlchemy, PostgreSQL, as in `Key (id)=(7)`, and pydantic quote values."""
+from qstore.common.quoted_values import MARKERS
 
 
 class BeforeValues(str):
     """A text to search for, which must occur in the part of an error that `before_values` returns."""
 
     __slots__ = ()
-
-
-def before_values(error: str) -> str:
-    """Cut an error before the first value that it quotes."""
-    ends = [error.index(marker) + len(marker) for marker in MARKERS if marker in error]
-    return error[: min(ends, default=len(error))]
 
 
 def ends_before_values(sql: Dialect, column: str, part: str) -> tuple[str, dict[str, str]]:

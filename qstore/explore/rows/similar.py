@@ -7,13 +7,13 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from qstore.common.quoted_values import without_values
+
 GAP = "…"
 """The character that a pattern has where its errors differ."""
 
 _ONE_VALUE = r"""\w+://[^\s'"<>)]+|[\w.+-]+@[\w.-]*\w|[\w-]*\d[\w-]*"""
-_ROW = r"(?<=\[parameters: )[(\[{].*|(?<=Failing row contains )\(.*|(?<=\)=)\(.*?\)"
-"""The values of a row, as SQLAlchemy and PostgreSQL add them to an error."""
-_VALUE = re.compile(rf"(?<![\w-])({_ROW}|(?:{_ONE_VALUE})(?:[.,:/]+(?:{_ONE_VALUE}))*)")
+_VALUE = re.compile(rf"(?<![\w-])((?:{_ONE_VALUE})(?:[.,:/]+(?:{_ONE_VALUE}))*)")
 _CLASS = re.compile(r"(?:[A-Za-z_][\w.]*(?=: |$))?")
 
 Counted = dict[str, Any]
@@ -52,5 +52,5 @@ def _pattern(errors: Sequence[str]) -> str:
 def _pieces(error: str) -> list[str]:
     """Split an error into alternating fixed texts and values. A digit in the name of the exception is no value."""
     name = found[0] if (found := _CLASS.match(error)) else ""
-    first, *others = _VALUE.split(error[len(name) :])
+    first, *others = _VALUE.split(without_values(error)[len(name) :])
     return [name + first, *others]
