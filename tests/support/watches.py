@@ -27,5 +27,5 @@ def temporary_watches() -> Iterator[None]:
             if not module._listen.cache_info().currsize:
                 patch.setattr(module, "_listen", cache(module._listen.__wrapped__))
         stack.callback(flushes._watches_of.cache_clear)
-        stack.callback(unseen._watches_of.cache_clear)
+        stack.callback(unseen._note_model)
         yield

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from traceback import walk_stack
 from typing import Any, Literal, NamedTuple
 
-from sqlalchemy import Alias, ColumnElement, FromClause, Table
+from sqlalchemy import Alias, BinaryExpression, ColumnElement, FromClause, Table, true
 from sqlalchemy.orm import Mapper, Session
 from sqlalchemy.sql.compiler import SQLCompiler
+from sqlalchemy.sql.visitors import cloned_traverse
 
 
 class TableWrite(NamedTuple):
@@ -23,6 +24,8 @@ class TableWrite(NamedTuple):
     """The columns that an UPDATE sets."""
     rows: Sequence[Mapping[str, Any]] = ()
     """The parameters of an INSERT."""
+    statement: Any = None
+    """A DELETE itself, for `deleted_rows`."""
 
 
 def table_writes(context: Any, is_wanted: Callable[[FromClause], object]) -> list[TableWrite]:
@@ -49,7 +52,7 @@ def _writes_of(statement: Any, given: Any, context: Any, is_wanted: Callable[[Fr
     named_table = getattr(given, "table", None)  # a SELECT has none
     model = None if named_table is None else named_table._annotations.get("parentmapper")
     if statement.is_delete:
-        return [TableWrite("DELETE", table, model)]
+        return [TableWrite("DELETE", table, model, statement=statement)]
     if statement.is_insert:
         insert = TableWrite("INSERT", table, model, rows=context.compiled_parameters)
         return [insert, *_updates(statement.table, _keys_set_on_conflict(statement), model)]
@@ -57,6 +60,37 @@ def _writes_of(statement: Any, given: Any, context: Any, is_wanted: Callable[[Fr
     keys += dict(getattr(statement, "_ordered_values", None) or ())  # before SQLAlchemy 2.1
     keys += context.compiled.column_keys or ()
     return _updates(statement.table, keys, model)
+
+
+def deleted_rows(delete: Any, context: Any) -> Iterator[ColumnElement[bool]]:
+    """Yield the condition of a DELETE for each set of its parameters. The compiled statement is from a cache."""
+    if delete.whereclause is None:
+        yield true()
+        return
+    compiled = context.compiled
+    for row in context.compiled_parameters:
+        # `row` has each item of a list for IN under a name of its own.
+        by_name = compiled.construct_params(
+            row, extracted_parameters=context.extracted_parameters, escape_names=False, _check=False
+        )
+        values = {}
+        for bind, name in compiled.bind_names.items():
+            values[bind.key] = by_name[name]
+            if bind.expanding and bind.required:
+                values[bind.key] = [value for key, value in row.items() if key.rpartition("_")[0] == name]
+        yield _with_values(delete.whereclause, values)
+
+
+def _with_values(condition: ColumnElement[bool], values: Mapping[str, Any]) -> ColumnElement[bool]:
+    """Copy a condition with other values, under names of their own. SQLAlchemy 2.1 deprecates `unique_params`."""
+
+    def set_value(bind: Any) -> None:
+        if bind.key in values:
+            bind.value = values[bind.key]
+            bind.required = False
+        bind._convert_to_unique()
+
+    return cloned_traverse(condition, {"maintain_key": True, "detect_subquery_cols": True}, {"bindparam": set_value})
 
 
 def _keys_set_on_conflict(insert: Any) -> list[Any]:
@@ -76,6 +110,8 @@ def _updates(target: FromClause, keys: Iterable[Any], model: Mapper[Any] | None)
     columns_by_table: dict[FromClause, set[ColumnElement[Any]]] = {}
     for key in keys:
         named = target.c.get(key) if isinstance(key, str) else key
+        while isinstance(named, BinaryExpression):  # an element of an array, or a key of JSONB
+            named = named.left
         for column in getattr(named, "base_columns", ()):
             table = getattr(column, "table", None)
             if table is not None:

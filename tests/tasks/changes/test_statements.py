@@ -21,6 +21,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_col
 
 import qstore
 from tests.support.application import Note
+from tests.support.marks import POSTGRESQL
 from tests.tasks.changes.shop import Gift, Order, Sample, in_shop
 from tests.tasks.kinds import mysql_in_ci
 
@@ -327,3 +328,19 @@ def test_an_insert_or_replace_counts_as_an_update(shop):
     shop.on(changed="state")
     statement = insert(Order).prefix_with("OR REPLACE").values(id=1, kind="order")
     assert is_refused(shop.session, lambda session: session.execute(statement))
+
+
+@pytest.mark.parametrize("each_app", [POSTGRESQL], indirect=True)
+def test_an_update_of_one_key_of_a_watched_document_is_refused(each_app):
+    class Own(DeclarativeBase):
+        pass
+
+    class Account(Own):
+        __tablename__ = "accounts"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        settings: Mapped[dict] = mapped_column(postgresql.JSONB)
+
+    each_app.tasks.on(Account, changed="settings")(each_app.task()(by_id))
+
+    with each_app.sessions() as session, pytest.raises(qstore.InvalidInput, match="would send no call"):
+        session.execute(update(Account).values({Account.settings["newsletter"]: False}))

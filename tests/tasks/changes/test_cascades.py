@@ -1,0 +1,152 @@
+"""A session refuses a deletion whose `ON DELETE` would reach a watched row."""
+
+import pytest
+from sqlalchemy import ForeignKey, bindparam, delete, func, select
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
+
+import qstore
+from tests.tasks.kinds import mysql_in_ci
+from tests.tasks.running import in_session
+
+pytestmark = pytest.mark.slow
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class User(Base):
+    __tablename__ = "cascading_users"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+class Album(Base):
+    __tablename__ = "cascading_albums"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    user_id: Mapped[int] = mapped_column(ForeignKey(User.id, ondelete="CASCADE"))
+    photos: Mapped[list[Photo]] = relationship(cascade="all, delete-orphan")
+
+
+class Photo(Base):
+    __tablename__ = "cascading_photos"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    album_id: Mapped[int] = mapped_column(ForeignKey(Album.id, ondelete="CASCADE"))
+    editor_id: Mapped[int | None] = mapped_column(ForeignKey(User.id, ondelete="SET NULL"))
+    original_id: Mapped[int | None] = mapped_column(ForeignKey("cascading_photos.id", ondelete="CASCADE"))
+
+    __mapper_args__ = {"confirm_deleted_rows": False}  # noqa: RUF012  for SQLAlchemy
+
+
+OWNER, EDITOR, WITHOUT_PHOTOS = 1, 2, 3
+ORIGINAL, COPY = 1, 2
+
+DELETIONS = {
+    "object": lambda session, user: session.delete(session.get(User, user)) or session.flush(),
+    "statement": lambda session, user: session.execute(delete(User).where(User.id == user)),
+    "list": lambda session, user: session.execute(delete(User).where(User.id.in_([0, user]))),
+    "many": lambda session, user: session.connection().execute(
+        delete(User.__table__).where(User.id == bindparam("key")), [{"key": 0}, {"key": user}]
+    ),
+}
+
+
+def removed(photo_id: int) -> None: ...
+
+
+@pytest.fixture
+def gallery(each_app):
+    Base.metadata.create_all(each_app.engine, checkfirst=False)
+    with each_app.sessions.begin() as session:
+        session.add_all(User(id=id) for id in (OWNER, EDITOR, WITHOUT_PHOTOS))
+        session.flush()
+        session.add_all([Album(id=1, user_id=OWNER), Album(id=2, user_id=WITHOUT_PHOTOS)])
+        session.flush()
+        session.add(Photo(id=ORIGINAL, album_id=1, editor_id=EDITOR))
+        session.flush()
+        session.add(Photo(id=COPY, album_id=1, original_id=ORIGINAL))
+    yield each_app
+    Base.metadata.drop_all(each_app.engine, checkfirst=False)
+
+
+def watching(app, action, **arguments):
+    """Watch the photos, and run a function in a session whose database enforces foreign keys."""
+
+    def run(session):
+        if app.engine.name == "sqlite":
+            session.connection().exec_driver_sql("PRAGMA foreign_keys = ON")
+        action(session)
+        session.commit()
+
+    app.tasks.on(Photo, **arguments)(app.task()(removed))
+    in_session(app, run)
+
+
+def count(app, model):
+    with app.sessions() as session:
+        return session.scalar(select(func.count()).select_from(model))
+
+
+@mysql_in_ci("each_app")
+@pytest.mark.parametrize("way", DELETIONS)
+def test_only_a_deletion_that_reaches_a_watched_row_is_refused(gallery, way):
+    def delete_both(session):
+        DELETIONS[way](session, WITHOUT_PHOTOS)
+        session.commit()
+        with pytest.raises(qstore.InvalidInput, match=r"ON DELETE CASCADE of cascading_photos\.album_id"):
+            DELETIONS[way](session, OWNER)
+        session.rollback()
+
+    watching(gallery, delete_both, deleted=True)
+
+    assert count(gallery, Album) == 1
+    assert count(gallery, Photo) == 2
+
+
+def test_a_relationship_deletes_the_rows_first_and_sends_their_calls(gallery):
+    watching(gallery, lambda session: session.delete(session.get(Album, 1)), deleted=True)
+
+    assert sorted(message.payload["data"]["photo_id"] for message in gallery.waiting()) == [ORIGINAL, COPY]
+
+
+def test_a_key_to_the_same_table_counts(gallery):
+    with pytest.raises(qstore.InvalidInput, match="original_id"):
+        watching(gallery, lambda session: session.delete(session.get(Photo, ORIGINAL)), deleted=True)
+
+
+def test_set_null_is_refused_for_a_watched_column(gallery):
+    with pytest.raises(qstore.InvalidInput, match="ON DELETE SET NULL"):
+        watching(gallery, lambda session: DELETIONS["object"](session, EDITOR), changed=Photo.editor_id)
+
+
+def test_set_null_passes_a_watch_of_deletions(gallery):
+    watching(gallery, lambda session: DELETIONS["object"](session, EDITOR), deleted=True)
+
+    assert count(gallery, User) == 2
+
+
+def test_rows_outside_the_condition_of_a_watch_do_not_count(gallery):
+    watching(gallery, lambda session: DELETIONS["object"](session, OWNER), deleted=True, where=Photo.id > COPY)
+
+    assert count(gallery, Photo) == 0
+
+
+def test_a_muted_session_deletes(gallery):
+    def delete_muted(session):
+        with gallery.tasks.muted(session):
+            DELETIONS["object"](session, OWNER)
+
+    watching(gallery, delete_muted, deleted=True)
+
+    assert count(gallery, Photo) == 0
+
+
+@pytest.mark.parametrize("each_app", ["sqlite"], indirect=True)
+def test_nothing_is_refused_where_sqlite_enforces_no_foreign_key(gallery):
+    gallery.tasks.on(Photo, deleted=True)(gallery.task()(removed))
+    with gallery.sessions.begin() as session:
+        DELETIONS["object"](session, OWNER)
+
+    assert count(gallery, User) == 2
