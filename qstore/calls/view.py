@@ -12,7 +12,6 @@ from typing import Any
 
 from sqlalchemy import (
     BigInteger,
-    CompoundSelect,
     Dialect,
     Select,
     Subquery,
@@ -33,17 +32,16 @@ from qstore.orm import call_functions as sql
 from qstore.orm.documents import document
 
 
-def view_sql(queues: Sequence[Tables], dialect: Dialect, limit: int | None = None) -> str:
+def view_sql(queues: Sequence[Tables], dialect: Dialect) -> str:
     """Return the query of `qstore_calls_view`, without parameters. It needs the table `calls` of each mount.
 
-    Its columns are those of `Call`, and `wait` and `duration` in seconds. With `limit`, it has at most that many calls,
-    and reads at most that many from each table.
+    Its columns are those of `Call`, and `wait` and `duration` in seconds.
     """
     by_mount: dict[Naming, list[Tables]] = {}
     for queue in queues:
         by_mount.setdefault(queue.mount, []).append(queue)
-    queries = [_of_mount(of_mount, limit) for of_mount in by_mount.values()]
-    query = _united(queries, limit)
+    queries = [_of_mount(of_mount) for of_mount in by_mount.values()]
+    query = union_all(*queries)
     return str(query.compile(dialect=dialect, compile_kwargs={"literal_binds": True}))
 
 
@@ -65,9 +63,9 @@ def empty_view_sql(dialect: Dialect) -> str:
     return forms.empty_query(types)
 
 
-def _of_mount(queues: Sequence[Tables], limit: int | None) -> Select[Any]:
+def _of_mount(queues: Sequence[Tables]) -> Select[Any]:
     """Return the query for the calls of the queues of one mount."""
-    call = _with_start(queues, limit).c
+    call = _with_start(queues).c
     history = History(queues[0].mount, call.stored_name)
     is_dead = call.state == constant("dead")
     finished_at = case((is_dead, times.end_of_dead_call(call.ended_at, call.started_at)), else_=call.ended_at)
@@ -92,26 +90,23 @@ def _of_mount(queues: Sequence[Tables], limit: int | None) -> Select[Any]:
     )
 
 
-def _with_start(queues: Sequence[Tables], limit: int | None) -> Subquery:
+def _with_start(queues: Sequence[Tables]) -> Subquery:
     """Return the calls of a mount with `started_at`, which several columns of the view need."""
-    calls = _united([_in_queues(queues, limit), _in_history(queues, limit)], limit).subquery("all_calls")
+    calls = union_all(_in_queues(queues), _in_history(queues)).subquery("all_calls")
     history = History(queues[0].mount, calls.c.stored_name)
     started_at = history.started_at(calls.c.id, calls.c.stored_sent_at, calls.c.first_start)
     return select(calls, started_at.label("started_at")).subquery("started")
 
 
-def _in_queues(queues: Sequence[Tables], limit: int | None) -> Select[Any]:
+def _in_queues(queues: Sequence[Tables]) -> Select[Any]:
     """Return the query for the calls that are messages or dead letters, with the fields of their JSON."""
     queries = []
     for queue in queues:
         for part in rows_in(queue, None).parts:
             if part.task is not None:
                 continue
-            query = _stored(queue, part)
-            if limit is not None:  # other messages must not use up the limit
-                query = query.where(sql.task_in(document(part.json)) != constant(""))
-            queries.append(query)
-    stored = _united(queries, limit).subquery("in_queues")
+            queries.append(_stored(queue, part))
+    stored = union_all(*queries).subquery("in_queues")
     parsed = _select(_as_stored(stored) | {"message": document(stored.c.json)}).subquery("parsed")
     task = sql.task_in(parsed.c.message)
     fields = {
@@ -124,7 +119,7 @@ def _in_queues(queues: Sequence[Tables], limit: int | None) -> Select[Any]:
     return query.prefix_with("/*+ NO_MERGE(parsed) */", dialect="mysql")  # otherwise, each field validates the JSON
 
 
-def _in_history(queues: Sequence[Tables], limit: int | None) -> Select[Any]:
+def _in_history(queues: Sequence[Tables]) -> Select[Any]:
     """Return the query for the calls that have left their queues, with the columns of `_in_queues`."""
     queries = [
         _stored(queue, part).add_columns(part.task.label("task")).where(part.task != constant(""))
@@ -132,7 +127,7 @@ def _in_history(queues: Sequence[Tables], limit: int | None) -> Select[Any]:
         for part in rows_in(queue, None).parts
         if part.task is not None
     ]
-    stored = _united(queries, limit).subquery("in_history")
+    stored = union_all(*queries).subquery("in_history")
     fields = {
         "task": stored.c.task,
         "arguments": document(stored.c.json),
@@ -167,13 +162,3 @@ def _stored(queue: Tables, part: Part) -> Select[Any]:
 
 def _select(columns: Mapping[str, Sql]) -> Select[Any]:
     return select(*(column.label(name) for name, column in columns.items()))
-
-
-def _united(queries: Sequence[Select[Any]], limit: int | None) -> CompoundSelect[Any]:
-    """Return the rows of all queries, or the first `limit` of them.
-
-    MySQL computes a whole UNION unless the UNION has a limit, and MariaDB unless each of its queries has one.
-    """
-    if limit is None:
-        return union_all(*queries)
-    return union_all(*(select(query.limit(limit).subquery()) for query in queries)).limit(limit)

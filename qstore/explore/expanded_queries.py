@@ -6,7 +6,7 @@ Such a query can have tens of thousands of characters. So PostgreSQL must not co
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -16,13 +16,9 @@ from sqlalchemy.engine import ExceptionContext, ExecutionContext
 
 from qstore.backends.backend import backend_of
 from qstore.backends.database.dialect import has_one_writer
-from qstore.formats.naming import MYSQL
 
-Queries = dict[str, Callable[[Connection, int | None], str]]
-"""For the name of each view, a function that returns its query for the stores as they are now.
-
-With a number, the query can leave out all but that many rows.
-"""
+Queries = dict[str, Callable[[Connection], str]]
+"""For the name of each view, a function that returns its query for the stores as they are now."""
 
 _NAME = re.compile(r"\bqstore_[a-z_]+_view\b", re.IGNORECASE)
 _DEFINED = re.compile(r"\b(qstore_[a-z_]+_view)[\"`]?\s+AS\s*\(", re.IGNORECASE)
@@ -30,15 +26,6 @@ _START = re.compile(
     r"(?:\s|--[^\n]*|/\*.*?\*/)*+(?:(?P<with>WITH(?:\s+RECURSIVE)?)\b|(?=(?:SELECT|VALUES|TABLE)\b|\())",
     re.IGNORECASE | re.DOTALL,
 )
-
-_WORD = r"(?:\w+|`\w+`)"
-_COLUMN = rf"(?:{_WORD}\.)?(?:\*|{_WORD}(?:\s+AS\s+{_WORD})?)"
-_FIRST_ROWS = re.compile(
-    rf"SELECT\s+{_COLUMN}(?:\s*,\s*{_COLUMN})*\s+FROM\s+{_WORD}(?:\s+(?:AS\s+)?{_WORD})?"
-    r"\s+LIMIT\s+(?:(?P<number>\d{1,18})|%\((?P<name>\w+)\)s|%s|\?)[\s;]*",
-    re.IGNORECASE,
-)
-"""Matches a query for some columns of any rows of one view."""
 
 _defined: WeakKeyDictionary[Engine, Queries] = WeakKeyDictionary()
 
@@ -83,31 +70,14 @@ def _with_definitions(
     named -= {name.lower() for name in _DEFINED.findall(statement)}
     before = statement[: start.end()]
     after = statement[start.end() :]
-    limit = None
-    if connection.dialect.name in MYSQL:  # it computes a whole UNION, unless that has a limit of its own
-        limit = _limit_of_plain_query(after, parameters)
     # SQLite computes each column of a UNION in a WITH clause, but only the needed ones of a subquery.
     form = "{} AS (SELECT * FROM ({}))" if has_one_writer(connection.dialect) else "{} AS ({})"
-    clauses = ", ".join(
-        form.format(name, query(connection, limit)) for name, query in queries.copy().items() if name in named
-    )
+    clauses = ", ".join(form.format(name, query(connection)) for name, query in queries.copy().items() if name in named)
     if not clauses:
         return statement, parameters
     _as_written[context] = statement
     # PostgreSQL quotes the line of an error. With the line break, that line has nothing of the definitions.
     return f"{before} {clauses},\n{after}" if start["with"] else f"{before}WITH {clauses}\n{after}", parameters
-
-
-def _limit_of_plain_query(query: str, parameters: Any) -> int | None:
-    """Return n if a query is `SELECT columns FROM view LIMIT n`, for which any n rows of the view are right."""
-    match = _FIRST_ROWS.fullmatch(query)
-    if match is None:
-        return None
-    if match["number"]:
-        return int(match["number"])
-    by_name = parameters if isinstance(parameters, Mapping) else dict(enumerate(parameters))
-    limit = by_name.get(match["name"] or 0)
-    return limit if type(limit) is int and limit >= 0 else None
 
 
 def _show_as_written(failure: ExceptionContext) -> None:

@@ -7,7 +7,7 @@ from sqlalchemy import Connection, text
 from qstore.backends.database.ddl import commits_ddl
 from qstore.backends.database.errors import display_name
 from qstore.backends.database.inspection import inspect_store
-from qstore.backends.database.schema import correct_version_table, create_missing
+from qstore.backends.database.schema import create_missing
 from qstore.errors import FormatError
 from qstore.formats import LOCALKV, LOCALKV_V2, Format
 from qstore.formats.mysql import EXACT
@@ -75,7 +75,6 @@ def add_versions(migration: Migration) -> None:
     else:
         _add_on_sqlite(migration, migration.connection)
     _execute(migration, _MARK_V2)
-    _record(migration)
 
 
 def drop_versions(migration: Migration) -> None:
@@ -87,7 +86,6 @@ def drop_versions(migration: Migration) -> None:
         return
     if not _has_format_or_prepare(migration, LOCALKV):
         _execute(migration, *_dropping(migration))
-    _record(migration)
 
 
 def _dropping(migration: Migration) -> tuple[str, str]:
@@ -125,7 +123,6 @@ def _add_on_mysql(migration: Migration) -> None:
         _execute(migration, *LOCALKV_V2.schemas[migration.dialect].backfill)
     else:
         create_missing(migration.connection, migration.naming, LOCALKV.store)
-    _record(migration)
 
 
 def _add_on_sqlite(migration: Migration, connection: Connection) -> None:
@@ -171,12 +168,6 @@ def _print_for_sqlite(migration: Migration) -> None:
         *_RESTORE_ROWS,
         "DROP TABLE {kv_check}",
     )
-
-
-def _record(migration: Migration) -> None:
-    """After the revision of an application, correct qstore's own version table. Earlier releases read it."""
-    if migration.connection is not None and migration.context.version_table != migration.naming.version_table:
-        correct_version_table(migration.connection, migration.naming, LOCALKV.store)
 
 
 def _table(migration: Migration) -> str:

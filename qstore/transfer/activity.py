@@ -217,7 +217,7 @@ class ActivityWriter:
         rows: dict[object, tuple[StoreLocation, list[Row]]] = {}
         for line in batch:
             part = self._parts.get(line.store)
-            is_later = kind.is_later or line.row.keys() & kind.added.keys()
+            is_later = kind.is_later or any(line.row.get(name) is not None for name in kind.added)
             if part is None or (is_later and not part.has_revision):
                 raise InvalidInput("source", f"found the row {line}, but the first line counts none of its kind")
             if kind not in part.tables:  # the pause of a task would pause the queue of a native file

@@ -44,7 +44,7 @@ class ActivityTable:
 
     @cached_property
     def added(self) -> dict[str, Column[Any]]:
-        """The columns that `activity.v1.1` adds. A line omits them if they are NULL, so that 0.2.0 can read it."""
+        """The columns that `activity.v1.1` adds. The lines of earlier releases can lack them."""
         return {each.name: each for name, each in V1_1.columns if name == self.definition.name}
 
     @cached_property
@@ -73,9 +73,8 @@ class ActivityTable:
 
     def line(self, queue: str, row: Row) -> Line:
         """Return a row as a line, with its times as text."""
-        values = {name: value for name, value in row.items() if value is not None or name not in self.added}
         times = {name: row[name].isoformat(timespec="microseconds") for name in self.times if row[name] is not None}
-        return Line(queue, self.name, values | times)
+        return Line(queue, self.name, row | times)
 
     def checked(self, line: Line) -> Row:
         """Return the values of a line, with its times in UTC. InvalidInput if one does not fit its column."""

@@ -1,6 +1,5 @@
 """URLs, forks and migrations with the drivers `mariadbconnector` and `mysqlconnector`."""
 
-import asyncio
 import subprocess
 import sys
 from typing import Any
@@ -14,7 +13,6 @@ import qstore
 import qstore.alembic_operations
 from qstore import BackendUnsupported, LocalKvRepository
 from tests.support import mysql
-from tests.support.command import refused
 from tests.support.situations import disposed
 from tests.support.systems import only_unix
 
@@ -79,15 +77,3 @@ def test_mysqlconnector_is_refused_before_a_table_is_created(create, monkeypatch
         with pytest.raises(BackendUnsupported, match="found mysqlconnector"):
             create(engine)
         assert inspect(engine).get_table_names() == []
-
-
-@pytest.mark.parametrize("parameter", ["ssl-mode", "reconnect"])
-def test_an_unknown_parameter_of_a_url_is_named(url, parameter, tmp_path):
-    target = url.update_query_dict({parameter: "true"}).render_as_string(hide_password=False)
-    assert f"found {parameter!r}" in refused("stats", target, cwd=tmp_path)
-
-    async def open_async():
-        await qstore.AsyncLocalKvRepository.open(target)
-
-    with pytest.raises(qstore.InvalidInput, match=parameter):
-        asyncio.run(open_async())

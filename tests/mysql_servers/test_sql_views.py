@@ -1,9 +1,9 @@
-"""Each client can filter and join the SQL views, and a look at the first rows is cheap."""
+"""Each client can filter and join the SQL views."""
 
 from itertools import combinations
 
 import pytest
-from sqlalchemy import MetaData, NullPool, column, create_engine, select, table, text
+from sqlalchemy import MetaData, NullPool, create_engine, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import sessionmaker
 
@@ -14,7 +14,6 @@ from tests.support.cli_runner import run
 from tests.support.clients import run_in_client
 from tests.support.filled_stores import shown
 from tests.support.marks import exhaustive
-from tests.support.situations import disposed
 
 pytestmark = [pytest.mark.mysql, pytest.mark.slow]
 
@@ -157,41 +156,6 @@ def test_a_stored_state_takes_the_collation_of_a_column_or_a_clause(engine, view
 def test_a_state_on_the_engine_of_a_view_takes_the_collation_of_the_client(engine, view):
     with qstore.open_view(engine.execution_options()) as opened, opened.engine.connect() as connection:
         assert_matches_ready(connection, view, "state = 'Ready'")
-
-
-def rows_read(connection):
-    return sum(int(value) for _, value in connection.execute(text("SHOW SESSION STATUS LIKE 'Handler_read%'")))
-
-
-def cost_of(connection, query):
-    before = rows_read(connection)
-    connection.execute(query).all()
-    return rows_read(connection) - before
-
-
-def test_the_first_rows_cost_a_fraction_of_all_rows():
-    views = [table(f"qstore_{kind}_view", column("queue")) for kind in ("calls", "steps", "queue", "messages")]
-    with mysql.temporary(mysql.empty_database()) as url:
-        with disposed(create_engine(url, isolation_level="READ COMMITTED")) as pooled:
-            add_tasks(pooled, "qstore_", 150)
-        engine = create_engine(url, poolclass=NullPool, isolation_level="READ COMMITTED")
-        mysql.rows(url, f"ANALYZE TABLE {', '.join(mysql.tables(url))}")
-        with qstore.open_view(engine) as opened, opened.engine.connect() as connection:
-            for view in views:
-                of_definition = cost_of(connection, text(f"SELECT * FROM {view.name} LIMIT 0"))
-                of_all = cost_of(connection, text(f"SELECT * FROM {view.name}")) - of_definition
-                for query in (text(f"SELECT * FROM {view.name} LIMIT 2"), select(view).limit(2)):
-                    assert len(connection.execute(query).all()) == 2
-                    assert cost_of(connection, query) - of_definition < of_all / 2, view.name
-
-
-def test_only_a_plain_query_reads_the_first_rows(engine):
-    with qstore.open_view(engine.execution_options()) as view, view.engine.connect() as connection:
-        states = connection.scalars(text("SELECT state FROM qstore_queue_view")).all()
-        assert connection.scalar(text("SELECT count(*) FROM qstore_queue_view LIMIT 1")) == len(states)
-        assert connection.scalar(text("SELECT state FROM qstore_queue_view ORDER BY 1 DESC LIMIT 1")) == max(states)
-        distinct = connection.scalars(text("SELECT DISTINCT state FROM qstore_queue_view LIMIT 2"))
-        assert set(distinct) == set(states)
 
 
 def refused_joins(connection, by_view):

@@ -57,11 +57,6 @@ class CallSteps:
     stored_name: Sql
     id: Sql
 
-    def has_checkpoint(self) -> Sql:
-        """Return whether the call has a step, a sleep or a wait."""
-        steps = steps_table(self.mount)
-        return self._has_row(steps, is_shown(steps))
-
     def lacks(self, name: Sql, started_at: Sql) -> Sql:
         """Return whether a failed step is missing from the checkpoints. This is `Recovery.lacks` in SQL."""
         steps = steps_table(self.mount)

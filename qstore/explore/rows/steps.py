@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from sqlalchemy import (
-    BigInteger,
     Boolean,
     Dialect,
     Double,
@@ -23,7 +22,6 @@ from sqlalchemy import (
     cast,
     false,
     func,
-    literal_column,
     select,
     type_coerce,
     union_all,
@@ -94,17 +92,13 @@ def records(queues: Sequence[Reader], task: str | None) -> list[dict[str, Any]]:
     return found
 
 
-def view_sql(queues: Sequence[Tables], dialect: Dialect, limit: int | None = None) -> str:
-    """Return the query of `qstore_steps_view`, without parameters. It needs the table `steps` of each mount.
-
-    `limit` is only for MySQL and MariaDB. The query then returns at most so many rows, and computes the checkpoints of
-    at most so many calls in each table.
-    """
+def view_sql(queues: Sequence[Tables], dialect: Dialect) -> str:
+    """Return the query of `qstore_steps_view`, without parameters. It needs the table `steps` of each mount."""
     by_mount: dict[Naming, list[Tables]] = {}
     for queue in queues:
         by_mount.setdefault(queue.mount, []).append(queue)
     mounts = [_calls_in(of_mount, None) for of_mount in by_mount.values()]
-    query = _select_steps(mounts) if limit is None else _select_first_steps(mounts, limit)
+    query = _select_steps(mounts)
     return str(query.compile(dialect=dialect))
 
 
@@ -142,29 +136,6 @@ def _select_steps(mounts: Sequence[_Calls]) -> Select[Any]:
     """Return the query for all steps, with `COLUMNS`."""
     queries = [query for calls in mounts for query in (_select_checkpoints(calls), _select_failed_steps(calls))]
     return _select_columns(union_all(*queries).subquery("all_steps"))
-
-
-def _select_first_steps(mounts: Sequence[_Calls], limit: int) -> Select[Any]:
-    """Return the query for any `limit` steps, with `COLUMNS`.
-
-    MySQL computes a whole UNION unless that has a limit of its own, so the only large UNION here is the outermost.
-    """
-    count = literal_column(str(limit), BigInteger)
-    checkpoints = []
-    failed_steps = []
-    for calls in mounts:
-        first_calls = [_first_with_checkpoints(calls.mount, table, count) for table in calls.tables]
-        checkpoints.append(_select_checkpoints(calls._replace(tables=first_calls)))
-        failed_steps += [_select_failed_steps(calls._replace(tables=[table])) for table in calls.tables]
-    return _select_columns(union_all(*checkpoints, *failed_steps).limit(count).subquery("first_steps"))
-
-
-def _first_with_checkpoints(mount: Naming, table: Select[Any], count: Sql) -> Select[Any]:
-    """Return `count` calls that each have a row in the view. The end of a step depends on the call's other steps."""
-    call = table.selected_columns
-    has_checkpoint = CallSteps(mount, call.stored_name, call.id).has_checkpoint()
-    is_call = sql.task_in(document(call.payload)) != constant("")
-    return select(table.where(has_checkpoint, is_call).limit(count).subquery())
 
 
 def _select_checkpoints(calls: _Calls) -> Select[Any]:
