@@ -1,5 +1,6 @@
 """A plain retry after an uncaught `NoSignal` waits again. After an uncaught `CallFailed`, it is refused."""
 
+import time
 from contextlib import suppress
 
 import pytest
@@ -30,6 +31,7 @@ def explanation(app, call):
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 def test_a_retry_gets_the_signal_that_has_come_since_the_timeout(each_app, queue):
     app = each_app
+    app.clock.now = time.time()  # on a server, a call of an ordered queue has the time of its sender's host
 
     @workflow(app, queue=queue)
     async def refund(flow):
