@@ -80,20 +80,29 @@ class CallReader:
     def status_with_dependencies(self, ref: str) -> CallStatus | None:
         """As `status`, but the `progress` of a call that waits for other calls says how many have ended."""
         call = self.status(ref)
-        if call is None or call.waits_for is None:
-            return call
+        return call if call is None or call.waits_for is None else self._with_ended_dependencies(call)
+
+    def with_dependencies(self, calls: Sequence[CallStatus], most: int) -> list[CallStatus]:
+        """Return the calls, with that `progress` for the first `most` that wait for other calls."""
+        waiting = [call for call in calls if (call.waits_for or "").startswith("the call ")]
+        counted = {call.ref: self._with_ended_dependencies(call) for call in waiting[:most]}
+        return [counted.get(call.ref, call) for call in calls]
+
+    def _with_ended_dependencies(self, call: CallStatus) -> CallStatus:
         queue = self._queues[call.queue]
         beside = (other for other in self._queues.values() if other.bind is queue.bind and other.mount == queue.mount)
         queues = {stored_name(other): other for other in beside}
         return replace(call, progress=progress_of_dependencies(queue, call.id, queues))
 
-    def statuses(self, refs: Iterable[str]) -> list[CallStatus]:
-        """Return the status of each of these calls that is known."""
+    def statuses(self, refs: Iterable[str], filter: CallFilter = ALL) -> list[CallStatus]:
+        """Return the status of each of these calls that is known, and matches a filter."""
         found = []
         for queue, ids in self._ids_by_queue(refs):
+            if filter.queue not in (None, queue.name):
+                continue
             self._require_revision([queue])
             for batch in in_batches(ids, BATCH):
-                found += Scan(queue, self._clock, ALL, with_history=True).among(batch)
+                found += Scan(queue, self._clock, filter, with_history=True).among(batch)
         return self._with_progress(found)
 
     def result_json(self, ref: str) -> bytes | None:

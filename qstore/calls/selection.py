@@ -98,22 +98,22 @@ class Selection:
             selection.dead[queue].discard(id)
         return selection
 
-    def is_as_seen(self, queue: str, id: int, state: Seen) -> bool:
-        """Whether a queued or running call was chosen in this state."""
-        return id in self.messages[queue] and self.messages[queue][id] in (None, state)
-
-    def lock_unchanged(self, queue: str, repository: SyncQueue, ids: Sequence[int]) -> list[int]:
+    def lock_unchanged(self, action: Action, queue: str, repository: SyncQueue, ids: Sequence[int]) -> list[int]:
         """Lock some of the counted calls of a queue, and return those that have not changed since, lowest id first.
 
-        A call that was retried since has another number of attempts, or has died after the count.
+        A call that was retried since has another number of attempts, or has died after the count. For a cancellation,
+        the further attempts of a queued or running call are no change.
         """
         unchanged = []
         messages = [id for id in ids if id in self.messages[queue]]
         if messages:
-            internals(repository).lock(messages)
-            for message in repository.peek(messages, limit=len(messages)):
-                if self.is_as_seen(queue, message.id, Seen(message.is_in_flight, message.attempts)):
-                    unchanged.append(message.id)
+            locked = internals(repository).lock(messages)
+            if action.verb == "cancel":
+                unchanged += [row.id for row in locked]
+            else:
+                for message in repository.peek(messages, limit=len(messages)):
+                    if self.messages[queue][message.id] in (None, Seen(message.is_in_flight, message.attempts)):
+                        unchanged.append(message.id)
         dead = [id for id in ids if id in self.dead[queue]]
         if dead and self.counted_at is not None:
             unchanged += internals(repository).lock_dead(dead, self.counted_at)

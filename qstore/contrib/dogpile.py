@@ -70,7 +70,7 @@ class QstoreBackend(BytesBackend):
     def get_mutex(self, key: str) -> CacheMutex | None:
         if not self._has_distributed_lock:
             return None  # the region then locks within its process
-        return _Mutex(self._keys.kv, self._keys.key(key))
+        return _Mutex(self._keys.kv, self._keys.reserved_key("lock", key))  # hashed, because a key can have a token
 
     @override
     def get_serialized(self, key: str) -> SerializedReturnType:

@@ -1,4 +1,4 @@
-"""Counts the keys of a localkv in the background, because that reads all keys with a prefix."""
+"""Counts the keys of a localkv in the background, because that reads all keys."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from qstore.common.passwords import hide_passwords
 from qstore.dashboard.request_context import KeyCount, localkv_of
 from qstore.dashboard.source import Reachable, Source
 from qstore.explore.rows import key_usage
-from qstore.localkv.topics.layout import ENTRY_PREFIX, HEAD_PREFIX
 
 MOST_ROWS = 12
 """The most prefixes, and the most topics, that a page lists."""
@@ -30,13 +29,7 @@ INTERVAL = 60.0
 REST = 20
 """That result is also shown for at least so many times as long as the count has taken."""
 
-MOST_RUNNING = 2
-MOST_KEPT = 100
-
 _log = logging.getLogger("qstore.dashboard")
-
-_Subject = tuple[str, str]
-"""The name of a localkv, and a prefix."""
 
 
 class _Result(NamedTuple):
@@ -58,27 +51,25 @@ class _Result(NamedTuple):
 
 
 class KeyCounts:
-    """Runs the counts in threads, and keeps their latest results. Only a request starts a count."""
+    """Runs the counts in threads, and keeps the latest result for each localkv. Only a request starts a count."""
 
-    def __init__(self, source: Source, *, show_payloads: bool) -> None:
+    def __init__(self, source: Source) -> None:
         self._source = source
-        self._show_payloads = show_payloads
         self._lock = threading.Lock()
-        self._threads: dict[_Subject, threading.Thread] = {}
-        self._results: dict[_Subject, _Result] = {}
+        self._threads: dict[str, threading.Thread] = {}
+        self._results: dict[str, _Result] = {}
 
-    def latest(self, store: str, prefix: str) -> KeyCount | None:
+    def latest(self, store: str) -> KeyCount | None:
         """Return the latest count, and start another one if it is due. None until the first count has ended."""
-        subject = store, prefix
         with self._lock:
-            last = self._results.get(subject)
+            last = self._results.get(store)
             if last is None or last.is_due:
-                self._start(subject)
-            thread = self._threads.get(subject)
+                self._start(store)
+            thread = self._threads[store]
         is_worth_waiting = last is None or last.is_quick
-        if thread is not None and is_worth_waiting:
+        if is_worth_waiting:
             thread.join(PATIENCE)
-        last = self._results.get(subject)
+        last = self._results.get(store)
         return None if last is None else replace(last.counted, age=last.age)
 
     def wait(self, timeout: float | None) -> None:
@@ -88,33 +79,27 @@ class KeyCounts:
         for thread in threads:
             thread.join(timeout)
 
-    def _start(self, subject: _Subject) -> None:
-        self._threads = {running: thread for running, thread in self._threads.items() if thread.is_alive()}
-        if subject not in self._threads and len(self._threads) < MOST_RUNNING:
-            thread = threading.Thread(target=self._run, args=subject, name="qstore-dashboard-keys", daemon=True)
-            self._threads[subject] = thread
+    def _start(self, store: str) -> None:
+        if store not in self._threads or not self._threads[store].is_alive():
+            thread = threading.Thread(target=self._run, args=[store], name="qstore-dashboard-keys", daemon=True)
+            self._threads[store] = thread
             thread.start()
 
-    def _run(self, store: str, prefix: str) -> None:
+    def _run(self, store: str) -> None:
         began = time.monotonic()
         try:
-            count = self._source.run(lambda target: self._count(target, store, prefix))
+            count = self._source.run(lambda target: self._count(target, store))
         except Exception as error:  # noqa: BLE001  the page shows it
             _log.exception("the count of the keys has failed")
             count = KeyCount(error=hide_passwords(in_one_line(error)))
         ended_at = time.monotonic()
-        with self._lock:
-            self._results.pop((store, prefix), None)
-            self._results[store, prefix] = _Result(count, ended_at - began, ended_at)
-            if len(self._results) > MOST_KEPT:
-                del self._results[next(iter(self._results))]
+        self._results[store] = _Result(count, ended_at - began, ended_at)
 
-    def _count(self, target: Reachable, store: str, prefix: str) -> KeyCount:
+    def _count(self, target: Reachable, store: str) -> KeyCount:
         with self._source.open_view(target) as view:
-            localkv = localkv_of(view, store, show_payloads=self._show_payloads)
-            prefixes = key_usage.shared_prefixes(localkv, prefix, MOST_ROWS)
-            total = key_usage.total(localkv, prefix)
-            leads_to_topics = HEAD_PREFIX.startswith(prefix) or ENTRY_PREFIX.startswith(prefix)
-            topics = key_usage.topics(localkv) if leads_to_topics else []
+            localkv = localkv_of(view, store)
+            prefixes = key_usage.first_words(localkv)[:MOST_ROWS]
+            total = key_usage.total(localkv)
+            topics = key_usage.topics(localkv)
         topics.sort(key=lambda topic: -topic["size"])
         return KeyCount(prefixes, total, topics[:MOST_ROWS], topic_count=len(topics))

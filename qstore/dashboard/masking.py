@@ -55,9 +55,14 @@ def reveals_secret(group: str, payload: str) -> bool:
 
 
 def _values(text: str, name: str) -> Iterator[tuple[re.Match[str], bool]]:
-    """Yield each text of JSON that is not the name of a field, and whether it must be masked."""
+    """Yield each text of JSON that is not the name of a field, and whether it must be masked.
+
+    The first text of a list counts as the name of its second item, as in the pairs of HTTP headers.
+    """
     is_masked = is_secret(name)
     containers = [is_masked]  # for the whole JSON and each open object or list: whether all in it is masked
+    previous = ""
+    names_secret = False
     for token in _TOKEN.finditer(text):
         if token["colon"]:
             is_masked = containers[-1] or is_secret(_decoded(token["text"]))
@@ -66,9 +71,11 @@ def _values(text: str, name: str) -> Iterator[tuple[re.Match[str], bool]]:
         elif token[0] in "{[":
             containers.append(is_masked)
         elif token[0] == ",":
-            is_masked = containers[-1]
+            is_masked = containers[-1] or names_secret
         elif len(containers) > 1:
             containers.pop()
+        names_secret = previous == "[" and bool(token["text"]) and is_secret(_decoded(token["text"]))
+        previous = token[0]
 
 
 def _with_inner_json_masked(quoted: str) -> str:

@@ -10,7 +10,6 @@ from typing import NamedTuple
 from qstore.explore import View
 from qstore.explore.rows.key_usage import Record
 from qstore.explore.rows.reading import Reader
-from qstore.explore.rows.runtime_schedules import without_schedules
 from qstore.explore.rows.task_queues import task_queues
 from qstore.explore.rules.records import Problem
 from qstore.formats.naming import Naming
@@ -27,7 +26,7 @@ class Checkup:
 
 @dataclass(frozen=True)
 class KeyCount:
-    """The numbers and sizes of the keys below a prefix, or the `error` of the count. `age` is in seconds."""
+    """The numbers and sizes of the keys, or the `error` of the count. `age` is in seconds."""
 
     prefixes: Sequence[Record] = ()
     total: Record = field(default_factory=dict)
@@ -35,6 +34,12 @@ class KeyCount:
     topic_count: int = 0
     error: str | None = None
     age: float = 0.0
+
+    @property
+    def others(self) -> Record:
+        """The figures of the keys that have none of the `prefixes`. The two counts can be a moment apart."""
+        names = self.total.keys() - {"prefix"}
+        return {name: max(self.total[name] - sum(row[name] for row in self.prefixes), 0) for name in names}
 
 
 class RefusedValue(NamedTuple):
@@ -69,8 +74,8 @@ class RequestContext:
     """The file, directory or URL, for titles and for PLACE in commands. It never has a password."""
     naming: Naming | None = None
     """The mount that the dashboard shows. None: all stores of the place."""
-    count_keys: Callable[[str, str], KeyCount | None] = lambda *_: None
-    """Takes the name of a localkv and a prefix. Returns None while their first count runs in the background."""
+    count_keys: Callable[[str], KeyCount | None] = lambda _: None
+    """Takes the name of a localkv. Returns None while its first count runs in the background."""
     read_task_names: Callable[[View], Sequence[str]] = lambda _: ()
     refused: RefusedValue | None = None
     """Set if the page answers a form, and shows it again."""
@@ -106,7 +111,7 @@ class RequestContext:
         return Words("message", "kind", "payload", "redrive", "in flight")
 
 
-def localkv_of(view: View, name: str, *, show_payloads: bool) -> Reader:
-    """Return a reader of a localkv. If payloads are hidden, it leaves out the keys that contain keys of schedules."""
+def localkv_of(view: View, name: str) -> Reader:
+    """Return a reader of a localkv."""
     [place] = [place for place in view.places if place.store == LOCALKV.name and place.name == name]
-    return Reader(place) if show_payloads else without_schedules(Reader(place))
+    return Reader(place)

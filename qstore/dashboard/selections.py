@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import zlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Mapping
 from datetime import datetime
 from itertools import accumulate, pairwise
 
@@ -15,6 +16,7 @@ from pydantic import FiniteFloat, TypeAdapter
 
 from qstore.calls.records import parse_ref
 from qstore.calls.selection import Seen, Selection
+from qstore.calls.stored import CallId
 from qstore.errors import InvalidInput, short_repr
 from qstore.explore.rows.filters import check_id
 
@@ -88,3 +90,20 @@ def decode(text: str) -> Selection:
         else:
             selection.messages[queue].update(dict.fromkeys(ids, state))
     return selection
+
+
+def encode_affected(affected: Mapping[str, set[CallId]]) -> str:
+    """Return `Effects.affected` as the value of the field `affected`."""
+    parts = []
+    for kind, calls in affected.items():
+        selection = Selection(counted_at=0)
+        for queue, id in calls:
+            selection.dead[queue].add(id)
+        parts.append(f"{kind}:{encode(selection)}")
+    return ",".join(parts)
+
+
+def decode_affected(text: str) -> dict[str, set[CallId]]:
+    """Return the calls in the field `affected`."""
+    parts = (part.partition(":") for part in text.split(",") if part)
+    return {kind: decode(encoded).calls() for kind, _, encoded in parts}

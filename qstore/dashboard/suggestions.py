@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Mapping, Sequence
 from difflib import get_close_matches
+from itertools import islice
 from typing import NamedTuple
 
 from qstore.calls.filter import CallFilter
@@ -43,20 +45,32 @@ def suggestions_for(task: str, conditions: Mapping[str, str], names: Sequence[st
 def argument_searches(
     reader: CallReader, conditions: Mapping[str, str], names: Sequence[str], seconds: float
 ) -> dict[str, dict[str, str]]:
-    """For a search such as `charge 17`, return a search with each argument of the task's newest call, by its text."""
+    """For a search such as `charge 17`, return a search with each argument of the task's newest call, by its text.
+
+    A number counts before other words. Without a task, it is suggested for each argument that is a number.
+    """
     task, values = task_and_values(conditions)
-    if task is None or not values or len(task) > LONGEST_COMPARED:
+    numbers = [value.removeprefix("#") for value in values if value.removeprefix("#").isdigit()]
+    if not values or len(task or "") > LONGEST_COMPARED:
         return {}
-    if task not in names:
-        task = next(iter(_similar(task, names)), task)
-    newest = reader.find(CallFilter(task=task), 1, seconds=seconds).calls
-    arguments = [name for call in newest for name in call.arguments or () if not is_secret(name)]
-    searches = {}
-    for name in arguments[:MOST_SIMILAR]:
-        search = with_argument(conditions, task, name, values[0])
-        if search != conditions:
-            searches[f"{task} {search_for(name, values[0])}"] = search
-    return searches
+    if task is not None:
+        tasks = [task] if task in names else _similar(task, names)[:1] or [task]
+    else:
+        tasks = list(names) if numbers and "=" not in conditions["search"] else []
+    [value, *_] = numbers or values
+    deadline = time.monotonic() + seconds
+    searches: dict[str, dict[str, str]] = {}
+    for name in tasks:
+        left = deadline - time.monotonic()
+        if left <= 0 or len(searches) >= MOST_SIMILAR:
+            break
+        for call in reader.find(CallFilter(task=name), 1, seconds=left).calls:
+            for argument, example in (call.arguments or {}).items():
+                search = with_argument(conditions, name, argument, value)
+                can_fit = task is not None or str(example).isdigit()
+                if can_fit and not is_secret(argument) and search != conditions:
+                    searches[f"{name} {search_for(argument, value)}"] = search
+    return dict(islice(searches.items(), MOST_SIMILAR))
 
 
 def _similar(text: str, names: Sequence[str]) -> list[str]:

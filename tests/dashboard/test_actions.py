@@ -20,9 +20,9 @@ def try_each_action(app: Any, queue: Any, target: Any, *, has_tasks: bool = Fals
     released, deleted = add(queue), add(queue)
     assert confirm(app, "delete", queue=name, id=deleted)().location.endswith("done=delete&count=1")
     redriven = "retry" if has_tasks else "redrive"
-    assert confirm(app, "redrive", queue=name, id=first)().location.endswith(f"done={redriven}&count=1")
+    assert f"done={redriven}&count=1" in confirm(app, "redrive", queue=name, id=first)().location
     assert confirm(app, "delete-dead", queue=name, id=second)().location.endswith("done=delete-dead&count=1")
-    assert confirm(app, "redrive", queue=name, reason="time")().location.endswith(f"done={redriven}&count=1")
+    assert f"done={redriven}&count=1" in confirm(app, "redrive", queue=name, reason="time")().location
     assert act(app, "release", name, id=released, state="in flight", attempt=1).location == "./?done=release&count=1"
     assert act(app, "pause", name, note="incident").location == "./?done=pause&count=1"
     ready = dict.fromkeys((first, third, released), "ready")

@@ -30,4 +30,4 @@ def test_an_action_refreshes_the_findings(tmp_path):
             resumed = client.post("/act?action=resume&queue=accounts", headers={"Origin": "http://localhost"})
             assert resumed.status_code == 303
             assert "All is well" not in client.get("/").text
-            wait_until(lambda: "no worker has been seen" in client.get("/").text)
+            wait_until(lambda: "No worker has been seen" in client.get("/").text)

@@ -223,6 +223,7 @@ def test_pages_say_if_they_show_or_count_only_some_waiting_calls(engine, monkeyp
         assert "4 calls. These are the first 2." in visit("waiting?ref=default:1").text
         monkeypatch.setattr("qstore.dashboard.pages.waiters.MOST_FOR_PAGE", 3)
         monkeypatch.setattr(import_module("qstore.dashboard.pages.confirm"), "MOST_FOR_PAGE", 3)
+        monkeypatch.setattr("qstore.dashboard.actions.calls.MOST_FOR_PAGE", 3)
         listing = visit("waiting?ref=default:1")
         assert "At least 3 calls" in listing.text
         assert "This count is partial" in listing.text

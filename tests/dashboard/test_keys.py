@@ -6,7 +6,6 @@ import threading
 import pytest
 
 from qstore import LocalKvRepository
-from qstore.calls.schedules.keys import RECORDS
 from qstore.dashboard import key_counts
 from qstore.explore.rows import key_usage
 from tests.support.conditions import wait_until
@@ -29,75 +28,67 @@ def ten_keys(prefix, value=b"x"):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("empty_engine", ["sqlite", POSTGRESQL, MYSQL], indirect=True)
-def test_bars_lead_to_the_next_level_and_are_ranked_by_keys_and_values(empty_engine):
+def test_bars_are_ranked_by_keys_and_values(empty_engine):
     kv = Shop(empty_engine).keys
     kv.put_many(ten_keys("page:<b>/", b"x" * 300) | ten_keys("page:") | ten_keys("user:", b"x" * 9))
     kv.put_many(ten_keys(f"seen:{'ä' * 20}", b""))
     kv.topic("room", int).publish(1)
+    kv.cache("prices:2027", int, ttl=60).put("lamp", 1)
     with browsing(empty_engine) as visit, kv.lock("import"):
         top = visit("keys")
-        assert top.text.index("page: 3.1 KiB 20") < top.text.index("seen: 460 B 10") < top.text.index("user: 150 B 10")
-        assert f"import process {os.getpid()} on" in top.text
-        assert "qstore:lock:NAME" in top.text
-        assert "room 1 " in top.text
-        below = visit(top.link("page:"))
-        assert "Held locks" not in below.text
-        assert "Topics" not in below.text
-        assert "b" not in below.names
-        assert "keys without a further : or / 70 B 10" in below.text
-        assert "10 keys with" in visit(below.link("page:<b>/")).text
+    assert top.text.index("page: 3.1 KiB 20") < top.text.index("seen: 460 B 10") < top.text.index("user: 150 B 10")
+    assert f"import process {os.getpid()} on" in top.text
+    assert "qstore:lock:NAME" in top.text
+    assert "room 1 " in top.text
+    assert "cache:prices:2027: " in top.text
 
 
 @pytest.mark.parametrize("empty_engine", ["sqlite", POSTGRESQL, MYSQL], indirect=True)
-def test_a_key_cannot_be_read_or_guessed_piece_by_piece(empty_engine):
+def test_only_the_first_word_of_a_key_is_shown_however_many_keys_share_more(empty_engine):
     kv = Shop(empty_engine).keys
-    kv.put_many(ten_keys("session:abc") | ten_keys("flask_cache_") | ten_keys("reset:xyz:"))
-    kv.delete("reset:xyz:0")
+    kv.put_many(ten_keys("session:abc:") | ten_keys("flask_cache_abc/") | ten_keys("abc1:") | ten_keys("cache:abc:"))
+    kv.put_many(dict.fromkeys(["reset/abc", "abc", f"{'abc' * 9}:"], b"x"))
     with browsing(empty_engine) as visit:
-        top = visit("keys")
-        assert "reset" not in top.source
-        assert "9 further keys" in top.text
-        assert "abc" not in visit(top.link("session:")).source
-        assert "10 keys with" in visit(top.link("flask_cache_")).text
-        for right, wrong in {"session:a": "session:q", "reset:xyz:": "reset:qqq:", "reset:": "qqqqq:"}.items():
-            answer = visit(f"keys?prefix={right}").text
-            assert "This prefix is not shown" in answer
-            guesses = str.maketrans(right + wrong, "_" * len(right + wrong))
-            assert answer.translate(guesses) == visit(f"keys?prefix={wrong}").text.translate(guesses)
-        visit("key?key=session:abc0", status=404)
+        page = visit("keys?prefix=session:")
+    assert "abc" not in page.source
+    for bar in (
+        "session: 140 B 10",
+        "flask_cache_ 180 B 10",
+        "cache: 120 B 10",
+        "reset/ 10 B 1",
+        "other keys 103 B 12",
+    ):
+        assert bar in page.text
+    assert "qstore kv prefixes" in page.text
 
 
-def test_hidden_payloads_hide_owners_and_the_keys_of_schedules(shop):
-    shop.keys.put_many(ten_keys(f"{RECORDS}remind:secret:", b"{}"))
-    with browsing(shop.engine, show_payloads=False) as visit, shop.keys.lock("import"):
-        top = visit("keys")
-        assert "import hidden" in top.text
-        assert "1 key with" in top.text
-        for prefix in ("qstore:", RECORDS, f"{RECORDS}remind:"):
-            assert "secret" not in visit(f"keys?prefix={prefix}").source
+def test_hidden_payloads_hide_owners_and_all_but_the_first_word_of_a_lock(shop):
+    with browsing(shop.engine, show_payloads=False) as visit, shop.keys.lock("import:ada"):
+        page = visit("keys")
+    assert "import:(hidden) hidden" in page.text
 
 
 @pytest.mark.slow
 def test_the_page_lists_only_some_of_many_prefixes_locks_and_topics(shop):
-    shop.keys.put_many({f"{number // 10}:{number}": b"x" for number in range(500)})
+    shop.keys.put_many({f"{first}{second}:": b"x" for first in "abcde" for second in "abcdefghij"})
     shop.keys.put_many({f"qstore:{kind}:{number}": b"1" for kind in ("lock", "topic") for number in range(100)})
     with browsing(shop.engine) as visit:
         page = visit("keys")
-    assert "Smaller or rarer prefixes have 390 further keys" in page.text
+    assert "other keys 156 B 39" in page.text
     assert "These are the first 20" in page.text
     assert "The largest 12 of 100" in page.text
     assert len(page.links) < 130
 
 
 def test_a_slow_count_runs_in_the_background_and_is_not_repeated_by_each_refresh(shop, monkeypatch):
-    counts, may_end, prefixes = [], threading.Event(), key_usage.shared_prefixes
+    counts, may_end, prefixes = [], threading.Event(), key_usage.first_words
 
     def count_slowly(*arguments):
         counts.append(1)
         may_end.wait(50)
         return prefixes(*arguments)
 
-    monkeypatch.setattr(key_usage, "shared_prefixes", count_slowly)
+    monkeypatch.setattr(key_usage, "first_words", count_slowly)
     monkeypatch.setattr(key_counts, "PATIENCE", 0.01)
     monkeypatch.setattr(key_counts, "QUICK", 0)
     shop.keys.put_many(ten_keys("page:"))
@@ -105,16 +96,17 @@ def test_a_slow_count_runs_in_the_background_and_is_not_repeated_by_each_refresh
         for page in (visit("keys"), visit("keys")):
             assert "Counting the keys" in page.text
         may_end.set()
-        wait_until(lambda: visit("keys").link("page:"))
+        wait_until(lambda: "page:" in visit("keys").text)
         shop.keys.put_many(ten_keys("user:"))
-        assert (visit("keys").link("user:"), counts) == (None, [1])
+        assert "user:" not in visit("keys").text
+        assert counts == [1]
         monkeypatch.setattr(key_counts, "INTERVAL", 0)
         monkeypatch.setattr(key_counts, "REST", 0)
-        wait_until(lambda: visit("keys").link("user:"))
+        wait_until(lambda: "user:" in visit("keys").text)
 
 
 def test_a_failed_count_is_shown(shop, monkeypatch):
-    monkeypatch.setattr(key_usage, "shared_prefixes", lambda *_: 1 / 0)
+    monkeypatch.setattr(key_usage, "first_words", lambda *_: 1 / 0)
     shop.keys.put_many(ten_keys("page:"))
     with browsing(shop.engine) as visit:
         page = visit("keys")

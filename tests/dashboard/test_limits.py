@@ -111,7 +111,7 @@ def test_the_overview_leads_to_whom_a_limit_holds_back(shop):
         assert "Delayed1 1 of them behind a limit" in get("queue?name=orders").text
         assert " 0 2 2 of them behind a limit" in get("./").text
         page = get(get("./").link("2 of them behind a limit"))
-        assert f"customer {ADA} 0 1" in page.text
+        assert f"customer {ADA} All its queued calls 0 1" in page.text
         assert "b" not in page.names
         assert "Waits for its turn under the limit each" in get(page.link("text")).text
         assert "a:b=c" in get(page.link("default:4")).text

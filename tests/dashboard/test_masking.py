@@ -20,7 +20,7 @@ def test_names_of_secrets_in_each_spelling():
         ('{"max_tokens":100,"token":null,"n":1.10,"m":"a"}', '{"max_tokens":100,"token":null,"n":1.10,"m":"a"}'),
         ('[{"a": {"token": "x"}}, "y"]', '[{"a": {"token": "*"}}, "y"]'),
         ('{"tokens": ["x", {"a": "y", "b": "z"}], "c": "d"}', '{"tokens": ["*", {"a": "*", "b": "*"}], "c": "d"}'),
-        ('{"changed": ["password", "email"]}', '{"changed": ["password", "email"]}'),
+        ('[["Authorization", "Bearer a"], ["b", "c"]]', '[["Authorization", "*"], ["b", "c"]]'),
         ('{"body": "{\\"token\\": \\"x\\"}"}', '{"body": "{\\"token\\": \\"*\\"}"}'),
         ('{"unique": "qstore:unique:default:mail:x"}', '{"unique": "*"}'),
         ("no JSON ]}, at all", "no JSON ]}, at all"),

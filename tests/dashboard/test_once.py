@@ -116,15 +116,19 @@ def test_run_now_sends_one_call_for_each_page_and_links_to_it(incident, visit):
     assert incident.runs[0] == 2
 
 
-def test_a_queued_call_that_has_started_or_failed_since_its_count_is_skipped(empty_engine):
+@pytest.mark.parametrize("ending", ["nack", "dead_letter"])
+def test_a_queued_call_is_cancelled_although_it_has_started_or_failed_since_its_count(empty_engine, ending):
     incident = Incident(empty_engine, "default")
     queue = incident.tasks.repository(empty_engine, "default")
     with browsing(empty_engine) as visit:
         [form] = visit("confirm?action=cancel&task=charge").forms
         queue.receive()
-        queue.nack(queue.receive()[0], delay=3600)
-        assert "Skipped 2 calls" in visit(form, "POST").text
-        assert "Cancelled 2 calls." in visit(visit("confirm?action=cancel&task=charge").forms[0], "POST").text
+        [failed] = queue.receive()
+        if ending == "nack":
+            queue.nack(failed, delay=3600)
+        else:
+            queue.dead_letter(failed, "declined")
+        assert "Cancelled 2 calls." in visit(form, "POST").text
 
 
 def test_a_button_says_to_try_again_while_the_database_is_locked(tmp_path):

@@ -102,7 +102,9 @@ def test_a_double_click_acts_once_and_shows_its_success(page, network, incident,
 
     send_twice(page, network, page.locator("button.primary"))
 
-    expect(page.get_by_role("status")).to_have_text(re.compile(rf"^{DONE[verb]} {len(counted_by(kind))} calls?\.$"))
+    expect(page.get_by_role("status")).to_have_text(
+        re.compile(rf"^{DONE[verb]} {len(counted_by(kind))} calls?\.( Show \S+)?$")
+    )
     incident.assert_changed(verb, counted_by(kind), runs)
 
 

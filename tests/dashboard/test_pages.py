@@ -16,7 +16,7 @@ from tests.support.dashboard_pages import Shop, browsing, crawl
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
 
-FIELDS = ("payload", "event", "key", "group", "kind", "error", "reason", "traceback", "worker", "note")
+FIELDS = ("payload", "event", "cache", "group", "kind", "error", "reason", "traceback", "worker", "note")
 SECRETS = ("payload", "event", "group", "traceback")
 
 
@@ -35,7 +35,7 @@ def marked(tmp_path_factory):
     shop.orders.dead_letter(shop.orders.claim(worker), markup("reason"))
     shop.orders.claim(worker, visibility=7200)
     shop.orders.pause(markup("note"))
-    shop.keys.put_many({f"{markup('key')}:{number}": b"" for number in range(10)})
+    shop.keys.cache(markup("cache"), int, ttl=3600).put("key", 1)
     shop.activity.record_many(
         Attempt(queue, 1, None, kind, 1, "dead-lettered", worker, 0.1, markup("error"), markup("traceback"))
         for queue in ("mails", "orders")
@@ -86,13 +86,13 @@ def test_values_that_an_error_quotes_are_hidden_with_the_payloads(shop):
         assert "visa4111" in visit("dead-letters").text
 
 
-def test_control_characters_are_visible_and_links_keep_them(shop):
-    shop.keys.put_many({f"a\u202eb\nc:{number}": b"" for number in range(10)})
+def test_control_characters_are_visible(shop):
+    shop.keys.cache("a\u202eb\nc", int, ttl=60).put("key", 1)
     shop.activity.record_many([Attempt("mails", 1, None, "welcome", 1, "failed", "w", 0.1, "Error", "one\x1b[0m\ntwo")])
     with browsing(shop.engine) as visit:
-        page = visit(visit("keys").link("a\\u202eb\\nc:"))
+        page = visit("keys")
         assert "one\\x1b[0m\ntwo" in visit("message?queue=mails&id=1").source
-    assert "10 keys with" in page.text
+    assert "cache:a\\u202eb\\nc:" in page.text
     assert "\u202e" not in page.source
 
 
@@ -206,6 +206,7 @@ def test_a_bulk_action_leaves_an_earlier_message_that_dies_after_the_confirmatio
 
 @pytest.mark.slow
 def test_the_overview_names_a_group_that_waits_behind_a_failing_message(shop):
+    shop.activity.note_worker(Presence("w", ["mails", "orders"], 5, "1.0"))
     shop.orders.publish_many([("acme", qstore.Event(kind="charge"))] * 2)
     shop.orders.nack(shop.orders.claim("w"), delay=600)
     assert "All is well" in shop.overview(examine(shop.engine)).text
@@ -249,6 +250,7 @@ def test_the_verdict_waits_for_doctor_and_hints_do_not_spoil_it(shop):
 
 @pytest.mark.slow
 def test_each_problem_is_listed_once_and_leaves_before_doctor_runs_again(shop):
+    shop.activity.note_worker(Presence("w", ["mails", "orders"], 5, "1.0"))
     shop.add_dead_letters(2, "Timeout")
     shop.mails.pause("new server")
     seq, _ = shop.orders.publish_many([("acme", qstore.Event(kind="ship"))] * 2)

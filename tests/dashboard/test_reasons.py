@@ -31,7 +31,7 @@ def test_errors_that_differ_in_a_value_are_one_group_without_other_errors(shop):
 
 
 @pytest.mark.parametrize(
-    ("start", "show_payloads"), [("ошибка " * 280, True), ("[parameters: ", False)], ids=["long", "hidden"]
+    ("start", "show_payloads"), [("ошибка " * 280, True), ("Key (name)=", False)], ids=["long", "hidden"]
 )
 def test_an_error_that_an_address_cannot_contain_is_chosen_exactly(shop, start, show_payloads):
     shop.add_dead_letters(2, f"{start}a")

@@ -111,12 +111,12 @@ def test_the_pages_of_dead_calls_say_retry(engine):
     assert [page.text for page in pages if "redr" in page.text.lower()] == []
 
 
-def test_the_button_retry_also_ends_the_delay_of_a_call_with_dependencies(engine):
+def test_the_button_run_now_also_ends_the_delay_of_a_call_with_dependencies(engine):
     call = mail.options(after=mail.send(engine, "ada"), delay=7200).send(engine, "bob")
     work(engine)
 
     with browsing(engine) as visit:
-        button = retry_form(visit(f"call?ref={call.ref}"))
+        button = retry_form(visit(visit(f"call?ref={call.ref}").link("Run now")))
         done = visit(button, "POST")
         work(engine)
         assert tasks.status(engine, call).state == "succeeded"

@@ -185,7 +185,8 @@ def test_the_page_of_signals_says_whether_a_signal_has_come(engine, monkeypatch)
         assert "paid" not in kept
         assert "the first 1" in kept
     with browsing(engine, show_payloads=False) as get:
-        assert "approved:17 received hidden" in get("signals").text
+        assert "approved:(hidden) received hidden" in get("signals").text
+        get("signals?search=17", status=403)
 
 
 def steps_on(page):

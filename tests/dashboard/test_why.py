@@ -172,7 +172,7 @@ def test_the_form_sends_only_the_signal_that_its_page_showed(engine, caplog):
         assert "refresh.js" not in refused.source
         assert "It has woken 1 call." in get(f"{form}&value=%22secret%22", "POST").text
         drain(engine)
-        assert "no longer waits" in get(f"{form}&value=null", "POST", 409).text
+        assert "has ended" in get(f"{form}&value=null", "POST", 409).text
     assert [step.result for step in tasks.steps(engine, call)] == ["secret", None]
     assert "secret" not in caplog.text
 

@@ -36,7 +36,7 @@ class Html(HTMLParser):
         if tag == "form" and dict(attributes).get("method") == "post":
             self.forms.append(dict(attributes)["action"])
         name = dict(attributes).get("name")
-        if tag == "input" and name in ("back", "token", "calls"):
+        if tag == "input" and name in ("back", "token", "calls", "affected", "question"):
             self.forms[-1] += f"&{name}={quote(dict(attributes)['value'])}"
 
     def handle_endtag(self, tag):

@@ -23,7 +23,9 @@ def change_queue(form: Form, view: View, target: Reachable) -> int:
     queue = choose_queue(view.places, form.queue)
     with repository_of(queue, target) as repository:
         if form.name == "pause":
-            repository.pause(form.fields.get("note", ""))
+            if view.activity.pauses(queue=queue.name):  # the page then shows the other operator's reason
+                return 0
+            repository.pause(form.reason())
             return 1
         if form.name == "resume":
             return int(repository.resume())

@@ -20,5 +20,5 @@ def change_schedule(form: Form, view: View, target: Reachable) -> Changed:
     with writing_to(call_stores(view.places), target) as places:
         operator = Operator(view, places, form.fields.get("store"))
         if form.name == "run":
-            return Changed(1, sent=operator.run(task, key))
+            return Changed(1, call=operator.run(task, key))
         return Changed(int(operator.change(form.name.removesuffix("-schedule"), task, key)))

@@ -19,9 +19,11 @@ def change_task(form: Form, view: View, target: Reachable) -> int:
         if form.name == "resume-task":
             were_paused = [resume_task(queues, task) for queues in mounts]
             return sum(were_paused)
+        if any(pause["task"] == task for pause in view.activity.paused_tasks()):
+            return 0
         with_task = [queues for queues in mounts if has_task(queues, task)]
         if not with_task:
             raise InvalidInput("task", f"expected the task of a worker or of a call, found {short_repr(task)}")
         for queues in with_task:
-            pause_task(queues, task, form.fields.get("note", ""))
+            pause_task(queues, task, form.reason())
     return len(with_task)

@@ -88,9 +88,10 @@ def by_id(context: RequestContext, action: Action, name: str) -> Chosen:
     is_call = context.has_calls(queue)
     message = context.view.browse.message(queue, id)
     noun = context.words(queue).message
-    if name not in ("cancel", "delete"):
+    is_for_dead = name not in ("cancel", "delete", "run-now")
+    if is_for_dead:
         noun = "dead call" if is_call else "dead letter"
-    if message is None or (name != "cancel" and (message["state"] == "dead") == (name == "delete")):
+    if message is None or (name != "cancel" and (message["state"] == "dead") != is_for_dead):
         ref = f"{queue}:{id}" if is_call else id
         raise NotFound(f"The queue {queue} no longer has the {noun} {ref}. Nothing was changed.")
     selection = Selection()
@@ -104,7 +105,7 @@ def by_id(context: RequestContext, action: Action, name: str) -> Chosen:
         back = afterwards
     elif name == "delete":
         afterwards = url("queue", name=queue)
-    elif name in ("cancel", "retry-steps"):
+    elif name in ("cancel", "retry-steps", "run-now"):
         back = url("call", ref=f"{queue}:{id}")
         afterwards = back
     return Chosen(selection=selection, noun=noun, back=back, afterwards=afterwards, queue=queue, message=message)

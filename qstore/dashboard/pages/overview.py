@@ -7,13 +7,19 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from qstore.backends.database.errors import display_name
+from qstore.dashboard.checkup import INTERVAL
 from qstore.dashboard.pages.groups import hides_group, without_group
 from qstore.dashboard.pages.status import Status, read_statuses
 from qstore.dashboard.rendering import message_url, render, url
 from qstore.dashboard.request_context import RequestContext
 from qstore.explore.rows.terms import Terms
 from qstore.explore.rules import despite_write_lock, quick_problems
+from qstore.explore.rules.progress import with_progress
 from qstore.explore.rules.records import Facts, Problem
+from qstore.explore.rules.workers import pause_of_task
+
+OUTDATED = 2 * INTERVAL
+"""The age in seconds from which a result of `doctor` no longer shows that all is well."""
 
 
 def overview(context: RequestContext) -> str:
@@ -29,6 +35,8 @@ def overview(context: RequestContext) -> str:
         statuses=statuses,
         problems=[each for each in concerns if not each.is_hint],
         hints=[each for each in concerns if each.is_hint],
+        is_busy=any(each.kind == "busy" for each in concerns),
+        is_checked=context.checkup is not None and context.checkup.age < OUTDATED,
     )
 
 
@@ -43,6 +51,7 @@ class Concern:
     quote: str = ""
     command: str = ""
     is_hint: bool = False
+    kind: str = ""
 
 
 def find_concerns(context: RequestContext, statuses: list[Status], now: datetime) -> list[Concern]:
@@ -50,7 +59,8 @@ def find_concerns(context: RequestContext, statuses: list[Status], now: datetime
 
     A write lock that a process keeps comes first, because it causes other problems.
     """
-    earlier = context.checkup.findings if context.checkup else []
+    findings = context.checkup.findings if context.checkup else []
+    earlier = [problem for problem in findings if problem.kind != "paused task"]
     locks = [problem for problem in earlier if problem.kind == "write lock"]
     locked = {problem.subject for problem in locks}
     concerns: list[Concern] = []
@@ -60,7 +70,8 @@ def find_concerns(context: RequestContext, statuses: list[Status], now: datetime
             continue
         facts = _facts(context, status, now)
         held = _still_true(context, [each for each in earlier if each.queue == status.name], facts)
-        problems = quick_problems(facts) + held
+        minutes = [minute.start for minute in status.hour.minutes if minute.succeeded or minute.failed]
+        problems = with_progress(quick_problems(facts) + held, facts, context.view.browse, max(minutes, default=None))
         if display_name(status.place.engine) in locked:
             problems = despite_write_lock(problems)
         concerns += [_in_words(context, each, status.name) for each in problems]
@@ -72,7 +83,18 @@ def find_concerns(context: RequestContext, statuses: list[Status], now: datetime
         return [_in_words(context, problem, names.get(problem.subject, problem.subject)) for problem in problems]
 
     others = [problem for problem in earlier if not problem.queue and problem not in locks]
-    return in_words(locks) + concerns + in_words(others)
+    pauses = [
+        replace(pause_of_task(pause, now.timestamp()), subject=task) for task, pause in context.paused_tasks.items()
+    ]
+    return in_words(locks) + _merged(concerns) + in_words(pauses + others)
+
+
+def _merged(concerns: list[Concern]) -> list[Concern]:
+    """Join the concerns that differ only in their queue, such as the loss of a worker with several queues."""
+    queues: dict[Concern, list[str]] = {}
+    for concern in concerns:
+        queues.setdefault(replace(concern, subject=""), []).append(concern.subject)
+    return [replace(concern, subject=", ".join(names)) for concern, names in queues.items()]
 
 
 def _facts(context: RequestContext, status: Status, now: datetime) -> Facts:
@@ -116,9 +138,8 @@ def _still_true(context: RequestContext, problems: list[Problem], facts: Facts) 
 def _in_words(context: RequestContext, problem: Problem, subject: str) -> Concern:
     sentence = problem.what if problem.quote else f"{problem.sentence}."
     link, label = _link(context, problem)
-    return Concern(
-        subject, sentence[0].upper() + sentence[1:], link, label, problem.quote, problem.command, problem.is_hint
-    )
+    sentence = sentence[0].upper() + sentence[1:]
+    return Concern(subject, sentence, link, label, problem.quote, problem.command, problem.is_hint, problem.kind)
 
 
 def _link(context: RequestContext, problem: Problem) -> tuple[str, str]:
@@ -133,7 +154,7 @@ def _link(context: RequestContext, problem: Problem) -> tuple[str, str]:
             return url("dead-letters", queue=queue), "See why"
         case "failures":
             return url("failures", queue=queue), "See the failures"
-        case "no worker" | "killed worker" | "backlog" | "unknown kind":
+        case "no worker" | "killed worker" | "backlog" | "busy" | "stalled" | "unknown kind":
             return url("workers"), "See the workers"
         case "limit":
             return url("limits"), "See the limits"

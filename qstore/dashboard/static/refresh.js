@@ -5,6 +5,7 @@ const EVERY = 3000;
 const TIMEOUT = 15000;
 const SETTING = "qstore-refresh";
 const FOCUSABLE = "a, button, summary, #content";
+const ACTING = "button, .button, .tick input";
 
 const main = document.querySelector("main");
 const offline = document.getElementById("offline");
@@ -17,7 +18,7 @@ function replaceQuery(query) {
 // The result of an action and the ticked boxes are shown once, and not again after a reload.
 const query = new URLSearchParams(location.search);
 if (query.has("done") || query.has("ticked")) {
-  for (const name of ["done", "count", "skipped", "sent", "ticked"]) query.delete(name);
+  for (const name of ["done", "count", "skipped", "call", "ticked"]) query.delete(name);
   replaceQuery(query);
 }
 
@@ -35,6 +36,7 @@ function isInUse() {
 
 // Identifies a link, button or summary by its target, because its position and its text can change with each refresh.
 function purpose(element) {
+  if (element.matches(".tick input")) return element.value;
   return element.getAttribute("href") ?? element.form?.dataset.for ?? element.form?.getAttribute("action") ?? element.closest("[id]").id;
 }
 
@@ -42,6 +44,19 @@ function withPurpose(wanted) {
   return [...main.querySelectorAll(FOCUSABLE)].filter((element) => purpose(element) === wanted);
 }
 
+// Returns a function that tells whether a later page has moved the button under the pointer, or put another one there.
+function watchPointer() {
+  const pointed = main.querySelector(`:is(${ACTING}):hover`);
+  if (!pointed) return () => false;
+  const wanted = purpose(pointed);
+  const { x, y, width, height } = pointed.getBoundingClientRect();
+  return () => {
+    const found = document.elementFromPoint(x + width / 2, y + height / 2)?.closest(ACTING);
+    return found ? purpose(found) !== wanted : withPurpose(wanted).length > 0;
+  };
+}
+
+// Returns false, and keeps the old page, if the new one would move something under the pointer.
 function show(page) {
   for (const old of main.querySelectorAll("details[id], input[id], select[id]")) {
     const fresh = page.getElementById(old.id);
@@ -53,14 +68,24 @@ function show(page) {
   const position = withPurpose(wanted).indexOf(focused);
   const { scrollX, scrollY } = window;
   const scrolled = document.getElementById("content")?.scrollTop ?? 0;
-  main.replaceChildren(...page.querySelector("main").childNodes);
-  document.getElementById("content")?.scrollTo(0, scrolled);
+  const hasMoved = watchPointer();
+  const replace = (nodes) => {
+    main.replaceChildren(...nodes);
+    document.getElementById("content")?.scrollTo(0, scrolled);
+    if (wanted !== null) (withPurpose(wanted)[position] ?? main).focus({ preventScroll: true });
+    scrollTo(scrollX, scrollY);
+  };
+  const oldNodes = [...main.childNodes];
+  replace(page.querySelector("main").childNodes);
+  if (hasMoved()) {
+    replace(oldNodes);
+    return false;
+  }
   document.title = page.title;
   // The banner can be outdated now. It stays if it has what the page does not show: a link, or skipped calls.
-  document.querySelector("#result:not(.lasting)")?.remove();
-  if (wanted !== null) (withPurpose(wanted)[position] ?? main).focus({ preventScroll: true });
-  scrollTo(scrollX, scrollY);
+  document.querySelector("#result:not(.lasting)")?.classList.add("outdated");
   shownAt = new Date();
+  return true;
 }
 
 function warn(problem) {
@@ -83,8 +108,8 @@ async function refresh() {
     }
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     offline.hidden = true;
-    toggle.parentElement.classList.toggle("held", toggle.checked && isInUse() && !isPressed);
-    if (toggle.checked && !isInUse()) show(page);
+    const isShown = toggle.checked && !isInUse() && show(page);
+    toggle.parentElement.classList.toggle("held", toggle.checked && !isShown && !isPressed);
   } catch {
     warn("The server does not answer.");
   } finally {
@@ -104,11 +129,6 @@ toggle.addEventListener("change", () => {
 addEventListener("submit", ({ target }) => {
   if (target.id !== "ticked") return;
   replaceQuery(new URLSearchParams([...query, ["ticked", new FormData(target).getAll("ticked").join(",")]]));
-});
-
-// After a quick answer, the second click of a double click would press a button of the new page.
-addEventListener("click", (event) => {
-  if (event.detail > 1 && event.target.closest("form[method=post] button")) event.preventDefault();
 });
 
 // A click is lost if its element is replaced between the press and the release.

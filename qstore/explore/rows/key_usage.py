@@ -14,6 +14,7 @@ from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import instant
 from qstore.explore.rows.statements import fetch, selected
 from qstore.localkv.arguments import FLASK_CACHE_PREFIX
+from qstore.localkv.caches.layout import ENTRY_PATTERN, HASHED
 from qstore.localkv.interface import first_after
 from qstore.localkv.lock_state import LOCK_PREFIX
 from qstore.localkv.topics.layout import ENTRY_PREFIX, HEAD_PREFIX, entry_prefix
@@ -33,8 +34,10 @@ TOPICS = (Column("name", "text"), Column("last_id", "integer"), Column("entries"
 LONGEST_OWNER = 4096
 """The bytes that are read of a lock's value. Any program can store a larger value under such a key."""
 
-LEAST_SHARING = 10
-"""The number of keys that must have a prefix for it to count as shared. A rarer prefix can reveal a single key."""
+MOST_GROUPS = 1000
+"""The number of the largest prefixes among which `first_words` looks for words."""
+
+_FIRST_WORD = re.compile(rf"{FLASK_CACHE_PREFIX}|(?:[^\W\d]|[-.]){{1,24}}[:/]")
 
 _FIGURES = """count(*), sum(size) AS bytes, sum(CASE WHEN expires_at <= :now THEN 1 ELSE 0 END),
       count(*) - count(expires_at)"""
@@ -45,27 +48,30 @@ _IS_LIVE = "(expires_at IS NULL OR expires_at > :now)"
 def prefixes(localkv: Reader, prefix: str, limit: int | None) -> list[Record]:
     """Return the figures of each next part of the keys after a prefix, the largest first."""
     most = HIGHEST_INTEGER if limit is None else min(check_int("limit", limit, at_least=0), HIGHEST_INTEGER)
-    return _by_next_part(localkv, prefix, "length(value)", least_keys=1, most=most)
-
-
-def shared_prefixes(localkv: Reader, prefix: str, most: int) -> list[Record]:
-    """Return the rows of `prefixes` that have at least `LEAST_SHARING` keys. Their `size` includes the keys."""
-    return _by_next_part(localkv, prefix, _size_with_key(localkv), least_keys=LEAST_SHARING, most=most)
-
-
-def is_shared(localkv: Reader, prefix: str) -> bool:
-    """Whether a prefix ends with a whole part, and at least `LEAST_SHARING` keys have it."""
     keys = _starting_with(localkv, prefix)
-    if not prefix.endswith((":", "/")) and prefix != FLASK_CACHE_PREFIX:
-        return False
-    return len(fetch(keys, f"SELECT 1 {_from(keys)} LIMIT {LEAST_SHARING}")[1]) == LEAST_SHARING
+    part = f"substr({_rest(prefix)}, 1, {_length_of_part(localkv, prefix)})"
+    return [_figures(prefix + part, counts) for part, counts in _grouped(keys, part, "length(value)", most)]
 
 
-def total(localkv: Reader, prefix: str) -> Record:
-    """Return the figures of all keys with a prefix, as a row of `shared_prefixes`."""
-    keys = _starting_with(localkv, prefix)
-    query = f"SELECT {_FIGURES} FROM (SELECT {_size_with_key(localkv)} AS size, expires_at {_from(keys)}) AS k"
-    return _figures(prefix, fetch(keys, query)[1][0])
+def first_word(name: str) -> str:
+    """Return the text up to the first `:` or `/` if that is a short word, or else "". The rest can be a secret."""
+    found = _FIRST_WORD.match(name)
+    return found[0] if found else ""
+
+
+def first_words(localkv: Reader) -> list[Record]:
+    """Return rows like those of `prefixes` for each first word, and for each cache. Their `size` includes the keys."""
+    end_of_cache = localkv.sql.position("m.key", ":hashed")
+    length = f"CASE WHEN m.key LIKE :entry THEN {end_of_cache} ELSE {_length_of_part(localkv, '')} END"
+    binds = {"entry": ENTRY_PATTERN, "hashed": f":{HASHED}"}
+    groups = _grouped(localkv, f"substr(m.key, 1, {length})", _size_with_key(localkv), MOST_GROUPS, **binds)
+    return [_figures(part, counts) for part, counts in groups if part.startswith("cache:") or first_word(part)]
+
+
+def total(localkv: Reader) -> Record:
+    """Return the figures of all keys, as a row of `first_words`."""
+    query = f"SELECT {_FIGURES} FROM (SELECT {_size_with_key(localkv)} AS size, expires_at {_from(localkv)}) AS k"
+    return _figures("", fetch(localkv, query)[1][0])
 
 
 def locks(localkv: Reader, most: int = HIGHEST_INTEGER) -> list[Record]:
@@ -98,11 +104,6 @@ def topics(localkv: Reader) -> list[Record]:
     return found
 
 
-def parts_of(prefix: str) -> list[str]:
-    """Split a prefix as `prefixes` splits a key."""
-    return re.findall(rf"^{FLASK_CACHE_PREFIX}|[^:/]*[:/]|[^:/]+", prefix)
-
-
 def of_each(localkvs: Sequence[Reader], read: Callable[[Reader], list[Record]]) -> list[Record]:
     """Return the records of one store after the other. If there are several stores, each record names its `store`."""
     if len(localkvs) == 1:
@@ -121,15 +122,13 @@ def columns_for(localkvs: Sequence[Reader], columns: Sequence[Column]) -> Sequen
     return (Column("store", "word"), *columns) if len(localkvs) > 1 else columns
 
 
-def _by_next_part(localkv: Reader, prefix: str, size: str, *, least_keys: int, most: int) -> list[Record]:
-    """Group the keys by their next part after a prefix. `size`: SQL for the bytes of a row."""
-    keys = _starting_with(localkv, prefix)
-    part = f"substr({_rest(prefix)}, 1, {_length_of_part(localkv, prefix)})"
+def _grouped(keys: Reader, part: str, size: str, most: int, **binds: str) -> list[tuple[str, Sequence[Any]]]:
+    """Return the figures of each part, the largest first. `part` and `size` are SQL for a row."""
     query = f"""
-        SELECT {localkv.sql.undecoded("part")}, {_FIGURES}
+        SELECT {keys.sql.undecoded("part")}, {_FIGURES}
         FROM (SELECT {part} AS part, {size} AS size, expires_at {_from(keys)}) AS k
-        GROUP BY part HAVING count(*) >= {least_keys} ORDER BY bytes DESC, part LIMIT :most"""
-    return [_figures(prefix + as_text(part), counts) for part, *counts in fetch(keys, query, most=most)[1]]
+        GROUP BY part ORDER BY bytes DESC, part LIMIT :most"""
+    return [(as_text(text), counts) for text, *counts in fetch(keys, query, most=most, **binds)[1]]
 
 
 def _size_with_key(localkv: Reader) -> str:

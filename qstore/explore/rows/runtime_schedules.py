@@ -95,17 +95,21 @@ def overdue(localkv: Reader, before: datetime) -> Iterator[Overdue]:
         if time < time_text(before):
             end = due_prefix(id.task) + time_text(before)
             [(number,)] = fetch(localkv, f"SELECT count(*) {_in_range(sql)}", 0, start=key, end=end)[1]
-            stored = fetch(localkv, f"SELECT value FROM {{kv}} WHERE {sql.key_column} = :key", 0, key=id.record_key)[1]
-            record = _record(id, stored[0][0]) if stored else None
             earliest = datetime.fromisoformat(time).replace(tzinfo=UTC)
-            yield Overdue(id.task, record.queue if record else None, number, earliest)
+            yield Overdue(id.task, _queue_of(localkv, id), number, earliest)
 
 
-def without_schedules(localkv: Reader) -> Reader:
-    """Return a reader of the localkv's other keys."""
-    for name, start in {"records": RECORDS, "due": DUE}.items():
-        localkv = localkv.where(f"substr({localkv.sql.key_column}, 1, {len(start)}) <> :{name}", **{name: start})
-    return localkv
+def due_queues(localkv: Reader) -> set[str | None]:
+    """Return the queues of the tasks that have a schedule that is not paused."""
+    first_keys = paging.first_of_each_task(partial(_rows, localkv), DUE)
+    return {_queue_of(localkv, parse_due_key(key)[0]) for key in first_keys}
+
+
+def _queue_of(localkv: Reader, id: ScheduleId) -> str | None:
+    query = f"SELECT value FROM {{kv}} WHERE {localkv.sql.key_column} = :key"
+    _, stored = fetch(localkv, query, 0, key=id.record_key)
+    record = _record(id, stored[0][0]) if stored else None
+    return record.queue if record else None
 
 
 def definition_of(row: dict[str, Any]) -> str:
@@ -136,4 +140,5 @@ def _described(id: ScheduleId, value: bytes) -> dict[str, Any]:
     if record is None:
         return {each.name: None for each in COLUMNS} | {"task": id.task, "key": id.key, "is_paused": False}
     status = record.status(id)
-    return {each.name: getattr(status, each.name) for each in COLUMNS}
+    row = {each.name: getattr(status, each.name) for each in COLUMNS}
+    return row | {"last_call": record.last_run or record.last_call}

@@ -48,7 +48,7 @@ def all_problems(inquiry: Inquiry) -> list[Problem]:
 
 def despite_write_lock(problems: Iterable[Problem]) -> list[Problem]:
     """Leave out the problems that rest on missing heartbeats, which SQLite's write lock also holds back."""
-    return [problem for problem in problems if problem.kind not in ("killed worker", "no worker")]
+    return [problem for problem in problems if problem.kind not in ("killed worker", "no worker", "stalled")]
 
 
 def _never(_: Facts) -> bool:
