@@ -32,7 +32,7 @@ def _before_update_of_message(_mapper: Mapper[Any], _connection: Connection, sta
 
 
 def _before_delete_of_group(*_: object) -> None:
-    _refuse("delete a group, because its messages would never be delivered", "delete or purge")
+    _refuse("delete a group, because a message without its group would never be delivered", "delete or purge")
 
 
 def _before_update_of_entry(mapper: Mapper[Any], connection: Connection, state: InstanceState[Any]) -> None:

@@ -66,6 +66,8 @@ def test_frames_filter_by_fields(engine):
         assert [list(part["id"]) for part in view.queue(fields={"id": 1}, chunk=1)] == [[1], [6]]
         assert len(view.queue(fields={"id": 2})) == 0
         assert list(view.messages(fields={"kind": "paid", "data.id": "1"})["seq"]) == [2]
+        with pytest.raises(qstore.InvalidInput, match="fields: expected a value for 'id'"):
+            view.queue(fields={"id": object()})
         with pytest.raises(InvalidType, match="fields"):
             view.queue(fields="id")  # type: ignore[arg-type]
 

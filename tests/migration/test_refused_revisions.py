@@ -53,7 +53,7 @@ def test_a_generated_revision_passes_mypy(tmp_path):
 
 
 @pytest.mark.postgresql
-def test_a_tenant_does_not_adopt_the_stores_of_a_later_schema(tmp_path):
+def test_a_tenant_does_not_adopt_or_drop_the_stores_of_a_later_schema(tmp_path):
     metadata = MetaData()
     qstore.mount(metadata)
     revisions = Revisions(tmp_path / "migrations", metadata)
@@ -71,3 +71,8 @@ def test_a_tenant_does_not_adopt_the_stores_of_a_later_schema(tmp_path):
             revisions.upgrade(with_path("north,public"))
         revisions.upgrade(with_path("north"))
         assert inspect(engine).has_table("qstore_localkv_kv", schema="north")
+
+        with engine.begin() as connection:
+            connection.execute(text("CREATE SCHEMA south; CREATE TABLE south.alembic_version AS TABLE alembic_version"))
+        with pytest.raises(InvalidInput, match="found it in the schema 'public'"):
+            revisions.downgrade(with_path("south,public"))

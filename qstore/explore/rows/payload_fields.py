@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from qstore.calls.filter import CallFilter
-from qstore.errors import InvalidType
+from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.explore.rows.reading import Reader
 
 
@@ -21,7 +21,7 @@ def with_fields(reader: Reader, fields: Mapping[str, Any] | None) -> Reader:
         return reader
     if not isinstance(fields, Mapping) or not all(isinstance(name, str) for name in fields):
         raise InvalidType.of("fields", fields, "a dict of values by the names of fields")
-    filters = {name: CallFilter(arguments={name.rpartition(".")[2]: value}) for name, value in fields.items()}
+    filters = {name: _filter_of(name, value) for name, value in fields.items()}
     if fields and not reader.place.kind.has_groups:
         reader = reader.where("payload_type = 'json'")
     for number, filter in enumerate(filters.values()):
@@ -38,6 +38,14 @@ def with_fields(reader: Reader, fields: Mapping[str, Any] | None) -> Reader:
         return all(filter.accepts_arguments("", _parent_of(name, payload)) for name, filter in filters.items())
 
     return replace(reader, accepts=accepts) if fields else reader
+
+
+def _filter_of(name: str, value: object) -> CallFilter:
+    try:
+        return CallFilter(arguments={name.rpartition(".")[2]: value})
+    except InvalidInput:
+        expected = f"expected a value for {short_repr(name)} that a payload can have"
+        raise InvalidInput("fields", f"{expected}, found {short_repr(value)}") from None
 
 
 def _parent_of(name: str, payload: Any) -> dict[str, Any] | None:
