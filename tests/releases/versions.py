@@ -29,6 +29,7 @@ RELEASES = [
     "d5dadc66",  # 0.12.0
     "1671f5e2",  # 0.13.0
     "299be6ba",  # 0.14.0
+    "5675a790",  # 0.15.0
 ]
 """The commit of each release. The tests of stored data run for each of them."""
 
