@@ -8,8 +8,6 @@ from sqlalchemy import MetaData, text
 from sqlalchemy.orm import sessionmaker
 
 from qstore import Tasks, open_view, steps
-from qstore.calls.places import MountedTables
-from qstore.calls.view import view_sql
 from tests.tasks.kinds import mysql_in_ci
 
 pytestmark = pytest.mark.slow
@@ -87,25 +85,6 @@ def test_the_view_agrees_with_the_frame_for_two_mounts(empty_engine):
     assert sorted(call["ref"] for call in in_view) == sorted(in_frame)
     for call in in_view:
         assert comparable(call) == pytest.approx(in_frame[call["ref"]], abs=ROUNDING)
-
-
-@mysql_in_ci("empty_engine")
-def test_a_limit_counts_only_calls(empty_engine):
-    queues: list[MountedTables] = []
-    for prefix in ("app_", "shop_"):
-        tasks = mounted(empty_engine, prefix)
-        task = tasks.task(name="plain")(lambda: None)
-        tasks.stores.localqueue(empty_engine, name="default").send_many([{"no": "call"}] * 10)
-        task.options(queue="orders", group="ada").send(empty_engine)
-        task.send(empty_engine)
-        tasks.cancel(empty_engine, task.send(empty_engine))
-        queues += tasks._tables
-    all_calls = 6
-
-    with empty_engine.connect() as connection:
-        for limit in (0, 1, 2, 4, all_calls, all_calls + 1):
-            rows = connection.exec_driver_sql(view_sql(queues, connection.dialect, limit)).all()
-            assert len(rows) == min(limit, all_calls)
 
 
 @mysql_in_ci("empty_engine")

@@ -11,9 +11,9 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import MetaData, create_engine
 
-from qstore import Event, LocalKvRepository, LocalQueueRepository, Naming, TransportRepository, migrate
+from qstore import Event, LocalKvRepository, LocalQueueRepository, Naming, TransportRepository, migrate, mount
 from tests.support import postgres
 from tests.support.backends import Backend, ManualClock
 from tests.support.command import lines, qstore, refused
@@ -130,6 +130,17 @@ def test_an_application_database_is_used_with_its_prefix(tmp_path: Path) -> None
     assert lines("send", "shop.sqlite", "here", "--prefix", "shop_", cwd=tmp_path) == [{"id": 1}]
     assert lines("peek", "shop.sqlite", "queue", cwd=tmp_path)[0]["payload"] == "here"
     assert lines("migrate", "current", "shop.sqlite", "--prefix", "shop_", cwd=tmp_path)[0][0] == "localkv.v1"
+
+
+def test_migrate_current_lists_mounted_stores_that_have_no_recorded_revision(tmp_path: Path) -> None:
+    metadata = MetaData()
+    mount(metadata)
+    engine = create_engine(f"sqlite:///{tmp_path / 'shop.sqlite'}")
+    metadata.create_all(engine)
+    engine.dispose()
+    printed = qstore("migrate", "current", "shop.sqlite", cwd=tmp_path).stdout
+    assert NEWEST["transport"] in printed
+    assert "marker transport.v1" in printed
 
 
 def test_get_and_scan_of_keys_do_not_change_the_store(tmp_path: Path) -> None:

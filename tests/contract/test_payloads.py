@@ -6,6 +6,7 @@ import json
 from datetime import UTC, datetime
 from math import inf, nan
 from typing import Annotated, Any, Literal
+from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, Field, PlainSerializer, TypeAdapter
@@ -93,12 +94,18 @@ NOT_JSON: dict[str, tuple[Any, type[InvalidInput]]] = {
     "set": ({1}, InvalidType),
     "bytes": (b"x", InvalidType),
     "nested bytes": ([b"x"], InvalidType),
-    "datetime": (datetime(2026, 1, 1, tzinfo=UTC), InvalidType),
     "object": (object(), InvalidType),
     "class": (Event, InvalidType),
     "key that is a number": ({1: "a"}, InvalidType),
     "key that is None": ({"a": {None: 1}}, InvalidType),
 }
+
+
+def test_a_payload_has_uuids_and_times_as_the_data_of_an_event_does(checking_backend: Backend) -> None:
+    data = {"token": UUID(int=1), "at": datetime(2026, 1, 1, tzinfo=UTC)}
+    queue = checking_backend.localqueue()
+    queue.send(data)
+    assert queue.receive()[0].payload == Event(kind="a", data=data).model_dump(mode="json")["data"]
 
 
 def test_values_that_json_cannot_represent_are_refused_and_never_changed(checking_backend: Backend) -> None:

@@ -9,7 +9,7 @@ from dogpile.cache import make_region
 from flask import Flask, request, session
 from flask_caching import Cache
 from flask_limiter import Limiter
-from flask_session import Session
+from flask_session import Session  # type: ignore[import-untyped]  # it has no marker `py.typed`
 
 import qstore.contrib.limits  # noqa: F401  it registers its scheme
 from qstore.contrib.flask_caching import QstoreCache

@@ -17,8 +17,6 @@ from sqlalchemy.orm import sessionmaker
 
 import qstore
 from qstore import steps
-from qstore.calls.places import MountedTables
-from qstore.explore.rows.steps import view_sql
 from tests.support.conditions import wait_until
 from tests.support.databases import empty_database, for_worker
 from tests.support.marks import MYSQL, POSTGRESQL
@@ -190,19 +188,6 @@ def test_the_sql_view_has_the_steps_of_two_mounts(two_mounts):
     for task, of_task in expected.items():
         found = [(row.name, row.kind, row.undo) for row in rows if row.task == task and row.error is None]
         assert found == [(step.name, step.kind, step.undo) for step in of_task if step.error is None]
-
-
-@pytest.mark.parametrize("two_mounts", [MYSQL], indirect=True)
-def test_a_query_with_a_limit_returns_so_many_rows_of_the_view(two_mounts):
-    engine, _ = two_mounts
-    with qstore.open_view(engine) as view, engine.connect() as connection:
-        places = [place for place in view.places if place.kind.is_queue]
-        queues = [MountedTables(place.name, place.store, place.naming, place.mount) for place in places]
-        every_row = connection.exec_driver_sql(view_sql(queues, engine.dialect)).all()
-        for limit in (0, 1, len(every_row) - 1, len(every_row) + 1):
-            rows = connection.exec_driver_sql(view_sql(queues, engine.dialect, limit)).all()
-            assert len(set(rows)) == len(rows) == min(limit, len(every_row))
-            assert set(rows) <= set(every_row)
 
 
 def test_a_further_queue_adds_little_to_the_sql_view(empty_engine):

@@ -302,5 +302,5 @@ def test_a_view_shows_an_error_if_its_file_was_deleted(tmp_path: Path) -> None:
     LocalKvRepository.open(tmp_path).close()
     with open_view(tmp_path) as view:
         (tmp_path / "localkv.sqlite").unlink()
-        assert "deleted or replaced" in str(view)
-        assert "deleted or replaced" in view._repr_html_()
+        assert "there is no store" in str(view)
+        assert "there is no store" in view._repr_html_()

@@ -2,7 +2,9 @@
 
 import asyncio
 import inspect
+from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -32,7 +34,7 @@ def report() -> None: ...
 tasks.schedule(report, every=3600, name="hourly")
 
 
-OPERATIONS = {
+OPERATIONS: dict[str, Callable[[Any], Any]] = {
     "Task.send": report.send,
     "Task.send_many": lambda bind: report.send_many(bind, [{}]),
     "Task.result": lambda bind: report.result(bind, REF, timeout=0),

@@ -120,7 +120,7 @@ def test_a_refused_downgrade_has_not_dropped_the_tables_of_the_application(empty
     revisions = Revisions(tmp_path / "revisions", metadata)
     upgrade, downgrade = revisions.autogenerate(empty_engine).split("def downgrade")
     assert upgrade.index("op.create_qstore") < upgrade.index("op.create_table")
-    assert downgrade.index("'qstore_mails_'") < downgrade.index("'qstore_'") < downgrade.index("op.drop_table")
+    assert downgrade.rindex("'qstore_mails_'") < downgrade.rindex("'qstore_'") < downgrade.index("op.drop_table")
     revisions.upgrade(empty_engine)
     stores.localqueue(empty_engine, name="mails").send("waiting")
     before = tables(empty_engine)

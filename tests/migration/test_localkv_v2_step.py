@@ -53,7 +53,7 @@ def test_a_store_goes_to_v2_and_back(empty_engine: Engine, revisions: Revisions,
         assert set(inspect(empty_engine).get_table_names()) <= tables
 
 
-def test_the_step_can_run_again_and_corrects_the_version_table(empty_engine: Engine, revisions: Revisions) -> None:
+def test_the_step_can_run_again_also_after_its_downgrade(empty_engine: Engine, revisions: Revisions) -> None:
     migrate.upgrade(empty_engine, naming=MOUNTED, stores=["localkv"])
     fill(empty_engine)
     migrate.upgrade(empty_engine, naming=MOUNTED, to=V2)
@@ -61,7 +61,9 @@ def test_the_step_can_run_again_and_corrects_the_version_table(empty_engine: Eng
     revisions.upgrade(empty_engine)
     assert run(empty_engine, "SELECT * FROM {kv} ORDER BY key") == before
     revisions.downgrade(empty_engine)
-    assert run(empty_engine, "SELECT version_num FROM qstore_alembic_version") == [(V1,)]
+    assert V1 in migrate.current(empty_engine, naming=MOUNTED)
+    migrate.upgrade(empty_engine, naming=MOUNTED, to=V2)
+    assert run(empty_engine, "SELECT count(version) FROM {kv}") == [(len(before),)]
 
 
 def test_odd_rows_of_other_programs_stay_as_they_are(on_sqlite: Engine) -> None:

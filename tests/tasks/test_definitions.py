@@ -142,12 +142,11 @@ def test_a_lambda_in_a_comprehension_is_no_method(app: Application) -> None:
 def test_annotations_are_resolved_at_first_use_and_that_of_the_result_never(
     app: Application, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def later(number: int) -> Context | None:
+    def later(number: DefinedLater) -> Context | None:  # type: ignore[name-defined]  # noqa: F821  it is set below
         app.calls.append(number)
         return None
 
-    later.__annotations__["number"] = "DefinedLater"
-    task = app.tasks.task(later)
+    task: Any = app.tasks.task(later)
     with pytest.raises(InvalidInput, match="DefinedLater"):
         task.send(app.engine, 1)
     monkeypatch.setitem(globals(), "DefinedLater", int)

@@ -51,12 +51,14 @@ MESSAGES = "SELECT event FROM qstore_transport_messages"
 
 
 def test_the_trap_is_real_releasing_a_savepoint_commits_on_an_async_engine(tmp_path: Path) -> None:
+    insert = text("INSERT INTO qstore_transport_messages (group_id, event) VALUES ('g', '1')")
+
     async def main() -> None:
-        async with host(tmp_path) as engine, AsyncSession(engine) as session:
-            await session.execute(text(MESSAGES))
-            async with session.begin_nested():
-                await session.execute(text("INSERT INTO qstore_transport_messages (group_id, event) VALUES ('g', '1')"))
-            await session.rollback()
+        async with host(tmp_path) as engine, engine.connect() as connection:
+            await connection.execute(text(MESSAGES))
+            async with connection.begin_nested():
+                await connection.execute(insert)
+            await connection.rollback()
 
     asyncio.run(main())
     assert rows(tmp_path, MESSAGES) == [("1",)]

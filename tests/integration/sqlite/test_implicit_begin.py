@@ -22,12 +22,12 @@ def engine_kind(request: pytest.FixtureRequest) -> Callable[[Path], Engine]:
 def test_the_trap_is_real_releasing_a_savepoint_commits_with_sqlalchemys_defaults(tmp_path: Path) -> None:
     path = new_store(tmp_path, "localkv")
     engine = host_engine(path)
-    with disposed(engine), Session(engine) as session:
-        session.execute(text("SELECT * FROM kv")).all()
-        with session.begin_nested():
-            session.execute(text("INSERT INTO kv VALUES ('a', x'', NULL)"))
-        session.rollback()
-        assert session.execute(text("SELECT count(*) FROM kv")).scalar_one() == 1
+    with disposed(engine), engine.connect() as connection:  # with a task in the process, a session avoids the trap
+        connection.execute(text("SELECT * FROM kv")).all()
+        with connection.begin_nested():
+            connection.execute(text("INSERT INTO kv VALUES ('a', x'', NULL)"))
+        connection.rollback()
+        assert connection.execute(text("SELECT count(*) FROM kv")).scalar_one() == 1
 
 
 @pytest.mark.parametrize("nested_by", ["qstore", "host"])

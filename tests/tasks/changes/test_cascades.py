@@ -48,7 +48,7 @@ DELETIONS = {
     "statement": lambda session, user: session.execute(delete(User).where(User.id == user)),
     "list": lambda session, user: session.execute(delete(User).where(User.id.in_([0, user]))),
     "many": lambda session, user: session.connection().execute(
-        delete(User.__table__).where(User.id == bindparam("key")), [{"key": 0}, {"key": user}]
+        delete(User).where(User.id == bindparam("key")), [{"key": 0}, {"key": user}]
     ),
 }
 
