@@ -59,7 +59,7 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
     factory = getattr(sessions, "session_factory", sessions)
     worker_class: Any = AsyncWorker if is_async_worker else Worker
     try:
-        repositories = {name: tasks.repository(factory, name) for name in tasks.all_queues}
+        repositories = {name: tasks._plain_repository(factory, name) for name in tasks.all_queues}
         localkv = tasks.localkv(factory)
     except RuntimeError as error:  # as Flask-SQLAlchemy raises
         raise InvalidInput("sessions", NO_ENGINE) from error

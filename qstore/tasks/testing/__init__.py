@@ -234,7 +234,7 @@ def _waiting(tasks: Catalog, bind: CallerTransaction, last_ids: dict[str, int]) 
             write_pending(session)
         expect_no_commit(session)
     for name in tasks.all_queues:
-        queue = tasks.repository(bind, name)
+        queue = tasks._plain_repository(bind, name)
         while messages := queue.peek(after=last_ids.get(name), limit=100):
             last_ids[name] = messages[-1].id
             yield from ((name, message) for message in messages if not message.is_in_flight)
