@@ -7,10 +7,11 @@ from collections.abc import Iterable, Mapping, Set
 from dataclasses import fields, is_dataclass, replace
 from datetime import date, datetime, time
 from decimal import Decimal
-from typing import Any, Literal, TypeVar, get_args, get_origin, is_typeddict
+from typing import Any, Literal, TypeVar, get_args, get_origin
 from uuid import UUID
 
 from pydantic import BaseModel
+from typing_extensions import is_typeddict
 
 from qstore.serialization.losses import SECRETS, Loss
 from qstore.serialization.rows import converted_fields, is_table_model, plain_fields
