@@ -269,3 +269,22 @@ def test_the_list_shows_the_progress_of_dependencies_and_a_long_error_is_folded(
     assert page.locator(".explanation").bounding_box()["height"] < 300
     page.get_by_text("The whole error").click()
     expect(page.locator("#error pre")).to_contain_text("no card " * 100)
+
+
+@pytest.mark.parametrize("url", ["queue?name=default", "task?name=charge"])
+def test_an_old_button_does_not_end_a_newer_pause(page, engine, url):
+    queue = tasks.repository(engine, "default")
+    dead_calls(engine, 1)
+    queue.pause()
+    tasks.pause(engine, charge)
+    page.goto(url)
+    page.get_by_label("Auto-refresh").uncheck()
+    queue.resume()
+    tasks.resume(engine, charge)
+    queue.pause()
+    tasks.pause(engine, charge)
+
+    page.get_by_role("button", name="Resume").click()
+
+    expect(page.get_by_text("Another pause has begun")).to_be_visible()
+    assert len(queue.activity.paused()) == 2

@@ -78,6 +78,8 @@ def test_a_confirmation_hides_the_payload(marked):
 def test_values_that_an_error_quotes_are_hidden_with_the_payloads(shop):
     shop.add_dead_letters(1, "IntegrityError: UNIQUE\n[SQL: INSERT INTO cards VALUES (?)]\n[parameters: ('visa4111',)]")
     shop.add_failures(1, "ValidationError: card [type=int_parsing, input_value='visa4111', input_type=str]")
+    shop.add_failures(1, "LockTimeout: the lock 'card:visa4111' was not free")
+    shop.add_failures(1, "UndecodableValue: key 'card:visa4111' has another type")
     pages = crawl(shop.engine, show_payloads=False)
     assert [address for address, page in pages.items() if "visa4111" in page.source] == []
     assert "[parameters: (hidden)" in pages["dead-letters"].text

@@ -28,6 +28,7 @@ def change_queue(form: Form, view: View, target: Reachable) -> int:
             repository.pause(form.reason())
             return 1
         if form.name == "resume":
+            form.check_pauses(view.activity.pauses(queue=queue.name))
             return int(repository.resume())
         id = form.number("id")
         state = check_choice("state", form.fields["state"], _STATES)

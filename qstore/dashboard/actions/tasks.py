@@ -14,12 +14,14 @@ from qstore.explore.task_pauses import has_task, pause_task, resume_task
 def change_task(form: Form, view: View, target: Reachable) -> int:
     """Pause or resume a task in each mount that has it. Returns the number of these mounts."""
     task = form.fields.get("task", "")
+    pauses = [pause for pause in view.activity.paused_tasks() if pause["task"] == task]
     with writing_to(task_queues(view.places), target) as places:
         mounts = by_mount(places)
         if form.name == "resume-task":
+            form.check_pauses(pauses[-1:])  # of several mounts, a page shows the last pause
             were_paused = [resume_task(queues, task) for queues in mounts]
             return sum(were_paused)
-        if any(pause["task"] == task for pause in view.activity.paused_tasks()):
+        if pauses:
             return 0
         with_task = [queues for queues in mounts if has_task(queues, task)]
         if not with_task:
