@@ -66,12 +66,13 @@ def test_closing_warns_if_the_rows_can_stay(shop, autocommit):
 
 
 @in_shop
-def test_a_savepoint_warns_if_the_driver_commits_it(shop):
+def test_the_end_of_a_savepoint_commits_no_row_without_its_call(shop):
     shop.on(created=True)
     with shop.session.begin_nested():
         shop.session.add(Order(id=1))
     shop.session.rollback()
-    assert len(shop.warnings()) == len(shop.stored()) == (shop.app.engine.name == "sqlite")
+    assert shop.stored() == []
+    assert shop.warnings() == []
 
 
 @in_shop
