@@ -10,8 +10,6 @@ from collections.abc import Hashable, Iterator
 from functools import cache, partial
 from typing import Any
 
-from sqlalchemy import Engine
-
 from qstore.compat.sqlalchemy.pools import original_engine
 from qstore.localkv.lock_state import Hold
 from qstore.repository.connections import engine_behind
@@ -36,30 +34,31 @@ class RenewalThreads:
 
     def __init__(self) -> None:
         self._mutex = threading.Lock()
-        self._renewers: dict[Engine, _Renewer] = {}
+        self._renewers: dict[int, _Renewer] = {}
+        """By the id of their engine, so that an idle thread keeps no engine alive."""
 
     def add(self, hold: Hold) -> None:
         """Renew a lock for as long as it is valid."""
-        engine = original_engine(engine_behind(hold.localkv))
+        key = id(original_engine(engine_behind(hold.localkv)))
         with self._mutex:
-            renewer = self._renewers.get(engine)
+            renewer = self._renewers.get(key)
             if renewer is None:
                 renewer = _Renewer()
-                threading.Thread(target=self._run, args=(engine, renewer), name="qstore locks", daemon=True).start()
-                self._renewers[engine] = renewer
+                threading.Thread(target=self._run, args=(key, renewer), name="qstore locks", daemon=True).start()
+                self._renewers[key] = renewer
             renewer.holds.add(hold)
         hold.on_release(renewer.holds.discard)
         if hold.until_renewal() < LONGEST_SLEEP:
             renewer.has_urgent_lock.set()
 
-    def _run(self, engine: Engine, renewer: _Renewer) -> None:
+    def _run(self, key: int, renewer: _Renewer) -> None:
         seconds = LONGEST_SLEEP
         while True:
             renewer.has_urgent_lock.wait(seconds)
             renewer.has_urgent_lock.clear()
             with self._mutex:
                 if not renewer.holds:
-                    del self._renewers[engine]
+                    del self._renewers[key]
                     return
             seconds = _renew_due(renewer.holds)
 
