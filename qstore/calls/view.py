@@ -30,6 +30,7 @@ from qstore.calls.rows import NO_TIME, History, Part, Sql, constant
 from qstore.formats.naming import Naming
 from qstore.orm import call_functions as sql
 from qstore.orm.documents import document
+from qstore.orm.index_hints import without_merging
 
 
 def view_sql(queues: Sequence[Tables], dialect: Dialect) -> str:
@@ -116,7 +117,7 @@ def _in_queues(queues: Sequence[Tables]) -> Select[Any]:
         "first_start": sql.started_at_in(parsed.c.message),
     }
     query = _select(_as_stored(parsed) | fields).where(task != constant(""))
-    return query.prefix_with("/*+ NO_MERGE(parsed) */", dialect="mysql")  # otherwise, each field validates the JSON
+    return without_merging(query, parsed)  # otherwise, each field validates the JSON
 
 
 def _in_history(queues: Sequence[Tables]) -> Select[Any]:

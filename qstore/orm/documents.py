@@ -76,7 +76,8 @@ def stored_json(text: Sql, payload_type: Sql | None = None, *, only_if: Sql | No
     def parsed(parse: Function, quote: Function) -> Sql:
         if payload_type is None:
             return parse(text)
-        is_json, is_text = literal_column("'json'", Text), literal_column("'text'", Text)
+        is_json = literal_column("'json'", Text)
+        is_text = literal_column("'text'", Text)
         return case((is_json, parse(text)), (is_text, quote(text)), value=payload_type)
 
     checked = [parsed(document, _string), parsed(_quick, _quick_string)]

@@ -53,7 +53,9 @@ def test_options_and_views_take_both_forms(tmp_path, hour):
     run("watch", tmp_path, "--every", hour, "--count", 1)
     run("dead-letters", tmp_path, "--older-than", hour)
     with open_view(tmp_path) as view:
-        assert [round(each.total_seconds() / 600) for each in view.queue(since=hour)["lease_left"]] == [6, 6]
+        messages = view.queue(since=hour)
+        hidden_for = messages["visible_at"] - messages["enqueued_at"]
+        assert [round(each.total_seconds() / 600) for each in hidden_for] == [6, 6]
         assert view.keys()["expires_at"].notna().all()
         assert len(view.dead_queue(older_than=hour)) == 0
 

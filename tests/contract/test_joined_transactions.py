@@ -9,6 +9,7 @@ from sqlalchemy import Connection
 from sqlalchemy import event as listening
 
 from qstore import QstoreError, StoreBusy
+from qstore.backends import commit_writes
 from tests.contract.contents import contents, unchanged
 from tests.contract.filled import MULTI_STATEMENT_WRITES, READS, WRITES, fill
 from tests.contract.formats import each_format
@@ -157,7 +158,10 @@ def test_operation_shares_the_fate_of_a_row_that_begins_the_transaction_in_a_sav
     assert (host.orders(), value) == ((["nested"], b"1") if host.kind == PLAIN else ([], None))
 
 
-def test_the_trap_is_real_releasing_a_savepoint_commits_with_sqlalchemys_defaults(host: Host) -> None:
+def test_the_trap_is_real_releasing_a_savepoint_commits_with_sqlalchemys_defaults(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(commit_writes, "_expects_writes", False)  # as in a process without a task or topic
     host.look()
     with host.nested():
         host.order("nested")

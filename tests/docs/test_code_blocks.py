@@ -57,6 +57,7 @@ def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleTy
     monkeypatch.setenv("PATH", os.path.dirname(sys.executable), prepend=os.pathsep)
     before = set(sys.modules)
     session = ModuleType("reader")
+    del session.__spec__  # otherwise, a traceback warns that the module has no loader
     sys.modules["reader"] = session  # pydantic and SQLAlchemy look up annotations there
     with mock.patch.dict(os.environ):
         yield session

@@ -171,6 +171,6 @@ def test_a_display_reads_the_stores_once_and_help_reads_none(view):
     finally:
         event.remove(view.engine, "before_cursor_execute", note)
 
-    assert len(statements) == of_one_summary
+    assert len(statements) == of_one_summary + 1  # it also looks for new stores
     assert "<table" in shown["text/html"]
     assert shown["text/plain"].splitlines()[1].split()[:3] == ["store", "format", "rows"]

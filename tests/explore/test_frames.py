@@ -64,7 +64,7 @@ def test_messages_have_a_state_and_the_remaining_time_of_their_lease(view: View,
     }
     assert found == {
         ("held", 1): ("in flight", "worker-1", at(60), timedelta(seconds=50)),
-        ("delayed", 1): ("delayed", "__parked__", at(600), timedelta(seconds=590)),
+        ("delayed", 1): ("delayed", "__parked__", at(600), None),
         ("expired", 1): ("ready", "worker-3", at(1), timedelta(seconds=-9)),
         ("ready", 1): ("ready", None, None, None),
         **{(group, 0): ("waiting", None, None, None) for group in ("held", "delayed", "expired", "ready")},

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
         ("10.0.0.7:5432 refused", "fe80::1 refused", True),
         ("GET https://example.org/a?b=c failed", "GET http://example.com failed", True),
         ("UNIQUE\n[parameters: ('a',)]", "UNIQUE\n[parameters: ('b',)]", True),
-        ("Key (name)=(ann) already exists", "Key (name)=(bob) already exists", True),
+        ("DETAIL:  Key (name)=(ann) already exists", "DETAIL:  Key (name)=(bob) already exists", True),
         ("1 validation error\nprice", "1 validation error\nemail", False),
         ("KeyError: 'price'", "KeyError: 'email'", False),
         ("Http404: order 1", "Http500: order 1", False),

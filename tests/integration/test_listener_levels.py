@@ -15,6 +15,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 import qstore
 from qstore import migrate
+from qstore.backends.database.mounted_pools import on_own_pool
 from tests.support.databases import async_url, empty_database
 from tests.support.situations import disposed
 
@@ -177,7 +178,8 @@ def test_a_send_that_is_repeated_after_a_failed_commit_stores_one_call(url: URL)
 
 @pytest.mark.parametrize("url", [pytest.param("mysql", marks=pytest.mark.mysql)], indirect=True)
 def test_a_send_that_is_interrupted_while_its_level_is_reset_returns_its_connection(url: URL) -> None:
-    with disposed(create_engine(url)) as engine:
+    with disposed(create_engine(url)) as application:
+        engine = on_own_pool(application)  # as for a worker. The second pool needs no reset
         interruption = mock.patch.object(engine.dialect, "reset_isolation_level", side_effect=asyncio.CancelledError)
         with interruption, pytest.raises(asyncio.CancelledError):
             confirm.send(engine)

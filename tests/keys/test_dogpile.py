@@ -66,7 +66,8 @@ def test_another_thread_can_release_a_mutex_and_its_loss_is_only_logged(kv, capl
     mutex = make_region().configure("qstore", arguments={"localkv": kv}).backend.get_mutex("key")
     assert mutex is not None
     assert mutex.acquire()
-    assert kv.delete("qstore:lock:dogpile:key")
+    [(key, _)] = kv.iter_prefix("qstore:lock:dogpile:sha256:")
+    kv.delete(key)
     with ThreadPoolExecutor(1) as threads:
         threads.submit(mutex.release).result()
     assert "was lost" in caplog.text

@@ -41,7 +41,7 @@ def lose_a_deadlock(ledger, session):
     session.execute(text("INSERT INTO accounts VALUES (0)"))
     with mysql.connect(ledger.url) as other, other.cursor() as cursor, ThreadPoolExecutor(1) as thread:
         other.begin()
-        cursor.executemany("INSERT INTO accounts VALUES (%s)", range(1, 200))
+        cursor.executemany("INSERT INTO accounts VALUES (%s)", [(id,) for id in range(1, 200)])
         thread.submit(cursor.execute, "SELECT * FROM accounts WHERE id = 0 FOR UPDATE")
         session.execute(text("SELECT * FROM accounts WHERE id = 1 FOR UPDATE"))
 
@@ -188,7 +188,7 @@ def test_a_call_is_dead_at_once_if_a_procedure_has_committed(ledger, then, is_as
         if then == "commits":
             session.commit()
 
-    status = run(ledger, body, is_async=is_async)
+    status = run(ledger, body, is_async=is_async, atomic=True)
     assert (status.state, status.attempts, ledger.notes()) == ("dead", 1, ["before"])
     assert "procedure with DDL or COMMIT" in status.error
 

@@ -117,7 +117,11 @@ LOOKUPS = [error_in_status, error_in_search, error_in_model, error_in_alias_of_m
 
 def reads_so_far(engine):
     with engine.connect() as connection:
-        return sum(int(value) for _, value in connection.exec_driver_sql("SHOW SESSION STATUS LIKE 'Handler_read%%'"))
+        return reads_on(connection)
+
+
+def reads_on(connection):
+    return sum(int(value) for _, value in connection.exec_driver_sql("SHOW SESSION STATUS LIKE 'Handler_read%%'"))
 
 
 @pytest.mark.parametrize("lookup", LOOKUPS)
@@ -145,10 +149,10 @@ def test_the_view_of_calls_reads_few_rows_for_one_call(filled):
 
 @pytest.mark.parametrize("filter", [{}, {"failed": True}, {"failed": False}, {"outcome": "succeeded"}], ids=str)
 def test_the_attempts_of_a_call_are_read_without_the_others(filled, filter):
-    with qstore.open_view(filled) as view:
-        before = reads_so_far(view.engine)
+    with filled.connect() as connection, qstore.open_view(connection, queue="default") as view:
+        before = reads_on(connection)
         view.activity.attempts(ref=REF, limit=1, **filter)
-        assert 0 < reads_so_far(view.engine) - before < MOST_READS
+        assert 0 < reads_on(connection) - before < MOST_READS
 
 
 @pytest.mark.parametrize("lookup", LOOKUPS)

@@ -111,8 +111,8 @@ def raising(error, **arguments):
     return provoke
 
 
-def fail_after_commit(_trial, session):
-    session.add(Note(text="mailed"))
+def fail_after_commit(trial, session):
+    session.add(Note(text=f"mail {trial.tasks_defined}"))
     session.commit()
     raise KeyError
 

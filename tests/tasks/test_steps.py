@@ -139,7 +139,7 @@ def test_a_call_that_was_parked_beside_its_signal_is_woken(each_database):
     assert (app.drain(), app.calls) == (1, ["value"])
 
 
-def test_no_signal_is_raised_in_each_run_and_a_dead_letter_keeps_its_steps(each_app):
+def test_a_caught_no_signal_is_raised_in_each_run_and_a_dead_letter_keeps_its_steps(each_app):
     app, flow = each_app, steps_of(each_app)
 
     @app.task(atomic=False, retry_delay=0)
@@ -147,9 +147,9 @@ def test_no_signal_is_raised_in_each_run_and_a_dead_letter_keeps_its_steps(each_
         flow.run("first", app.calls.append, "first")
         try:
             flow.wait("wait", "go", 10)
-        except steps.NoSignal:
+        except steps.NoSignal as error:
             app.calls.append("no signal")
-            raise
+            raise qstore.Reject(str(error)) from None
 
     sent = waiter.send(app.engine)
     app.drain()

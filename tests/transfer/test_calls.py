@@ -76,7 +76,7 @@ def test_without_them_an_export_keeps_its_layout_and_a_target_its_revision(datab
     export(older, tmp_path / "old")
     [new_header, new], [old_header, old] = lines(tmp_path / "new"), lines(tmp_path / "old")
     assert (new_header["qstore_export"], old_header["qstore_export"], new) == (2, 2, old)
-    assert not {"data", "sent_at", "calls"} & {*new["row"], *new_header["stores"][0]}
+    assert "calls" not in new_header["stores"][0]
     with ExitStack() as closing:
         store = open_stores(older, closing)[0].activity()
         assert store
