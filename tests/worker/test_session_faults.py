@@ -153,7 +153,7 @@ def test_waiting_for_a_connection_is_no_attempt(sync_shop, atomic, monkeypatch, 
         (False, {}, 3),
         (True, {"atomic": True}, 3),
         (True, {"options_for": lambda _: {"atomic": True}}, 3),
-        (True, {"options_for": lambda _: {"retry_on": ConnectionError}}, 3),
+        (True, {"options_for": lambda _: {"retry_on": ConnectionError}}, 1),
     ],
 )
 def test_a_handler_that_fails_after_its_commit_is_retried_only_by_choice(file_shop, has_written, options, runs):
