@@ -40,7 +40,9 @@ def database(tmp_path: Path) -> Iterator[Callable[[str], Database]]:
 
 
 def operations(revision: Path) -> list[str]:
-    return re.findall(r"^ +op\.\w+\(.*", revision.read_text().replace("'", '"'), re.MULTILINE)
+    """Return the lines of a revision's operations, without the checks that the revisions of earlier releases lack."""
+    lines = re.findall(r"^ +op\.\w+\(.*", revision.read_text().replace("'", '"'), re.MULTILINE)
+    return [line for line in lines if "check_only=True" not in line]
 
 
 def stores(database: Database) -> set[str]:
