@@ -4,11 +4,24 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import batched
 from typing import Any, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, ForeignKeyConstraint, FromClause, Table, or_, select, true, tuple_
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    ForeignKeyConstraint,
+    FromClause,
+    Table,
+    or_,
+    select,
+    true,
+    tuple_,
+)
+from sqlalchemy.exc import NoReferenceError
 from sqlalchemy.orm import Mapper
+from sqlalchemy.orm.attributes import instance_state
 
 from qstore.tasks.changes.watch import BATCH, Watch
 
@@ -33,7 +46,7 @@ def links_of(watches: Iterable[Watch]) -> Links:
     for watch in watches:
         found = list(_links_to_rows(watch))
         for link in found:  # the list grows
-            for key in link.key.referred_table.foreign_key_constraints:
+            for key in _keys_of(link.key.referred_table):
                 further = Link(key, watch, None)
                 if _action(key) == "CASCADE" and further not in found:
                     found.append(further)
@@ -46,7 +59,7 @@ def _links_to_rows(watch: Watch) -> Iterator[Link]:
     for model in watch.mapper.self_and_descendants:
         models.setdefault(model.local_table, model)
     for table, model in models.items():
-        for key in table.foreign_key_constraints if isinstance(table, Table) else ():
+        for key in _keys_of(table) if isinstance(table, Table) else ():
             columns = set(key.columns)
             if _action(key) == "CASCADE":
                 is_of_inheritance = key.referred_table in models and columns == set(table.primary_key)
@@ -59,16 +72,30 @@ def _links_to_rows(watch: Watch) -> Iterator[Link]:
                 yield Link(key, watch, model)
 
 
+def _keys_of(table: Table) -> Iterator[ForeignKeyConstraint]:
+    """Yield the foreign keys of a table to the tables that this process has declared."""
+    for key in table.foreign_key_constraints:
+        with suppress(NoReferenceError):
+            if key.referred_table is not None:
+                yield key
+
+
 def _action(key: ForeignKeyConstraint) -> str:
     return (key.ondelete or "").upper()
 
 
 def reached_link(
-    connection: Connection, links: Links, table: FromClause, target: FromClause, deleted: Iterable[ColumnElement[bool]]
+    connection: Connection,
+    links: Links,
+    table: FromClause,
+    target: FromClause,
+    deleted: Iterable[ColumnElement[bool]],
+    objects: Sequence[object],
 ) -> Link | None:
     """Return a link through which a DELETE would reach a watched row that exists, or None.
 
     `target`: the table, or the alias that the statement names. `deleted`: its condition for each set of parameters.
+    `objects`: those that the same flush deletes. Their calls are sent, whichever statement deletes their rows.
     """
     conditions = [or_(*some) for some in batched(deleted, _CONDITIONS_IN_QUERY, strict=False)]
     left = deque((table, target, condition) for condition in conditions)
@@ -86,6 +113,7 @@ def reached_link(
                     continue
                 is_own_table = link.key.table is table  # the statement can delete these rows itself
                 own = _values(connection, list(target.primary_key), conditions) if is_own_table else set()
+                own |= {instance_state(row).identity for row in objects if isinstance(row, link.model.class_)}
                 if _has_watched_row(connection, link, link.model, children, own):
                     return link
     return None

@@ -5,6 +5,7 @@ from sqlalchemy import ForeignKey, bindparam, delete, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 import qstore
+from tests.support.application import Note
 from tests.tasks.kinds import mysql_in_ci
 from tests.tasks.running import in_session
 
@@ -109,6 +110,34 @@ def test_a_relationship_deletes_the_rows_first_and_sends_their_calls(gallery):
     watching(gallery, lambda session: session.delete(session.get(Album, 1)), deleted=True)
 
     assert sorted(message.payload["data"]["photo_id"] for message in gallery.waiting()) == [ORIGINAL, COPY]
+
+
+def test_rows_whose_objects_the_same_flush_deletes_do_not_count(gallery):
+    def delete_all(session):
+        for row in [*session.scalars(select(Photo)), session.get(User, OWNER)]:
+            session.delete(row)
+
+    watching(gallery, delete_all, deleted=True)
+
+    assert len(gallery.waiting()) == 2
+
+
+def test_a_key_to_a_table_that_is_not_imported_breaks_no_other_write(each_app):
+    class Partial(DeclarativeBase):
+        pass
+
+    class Post(Partial):
+        __tablename__ = "posts"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        author_id: Mapped[int] = mapped_column(ForeignKey("authors.id", ondelete="CASCADE"))
+
+    def post_removed(post_id: int) -> None: ...
+
+    each_app.tasks.on(Post, deleted=True)(each_app.task()(post_removed))
+    with each_app.sessions.begin() as session:
+        session.add(Note(text="written"))
+
+    assert each_app.notes() == ["written"]
 
 
 def test_a_key_to_the_same_table_counts(gallery):
