@@ -6,6 +6,8 @@ status to others, or marks each mail that it has sent.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine, event
@@ -58,6 +60,17 @@ class LastWrite:
             raise WriteAfterCommit
         session.flush()
         self.end()
+
+    @contextmanager
+    def closing(self, session: Session) -> Iterator[None]:
+        """Check the task's own changes, and allow those of listeners in the commit that stands for its `close()`."""
+        session.flush()
+        has_ended = self._has_ended
+        self._has_ended = True
+        try:
+            yield
+        finally:
+            self._has_ended = has_ended
 
     def end(self) -> None:
         """Allow writes again. The application's listeners can write at the worker's commit."""

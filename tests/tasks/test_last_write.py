@@ -3,6 +3,7 @@
 import sys
 import threading
 from contextlib import contextmanager, suppress
+from itertools import count
 
 import pytest
 from sqlalchemy import delete, event, insert, select, text, update
@@ -245,6 +246,22 @@ def test_a_listener_can_write_at_the_commit_of_the_worker(app):
     assert state_after_worker(app, define(app)) == "dead"
     assert app.reasons()[0].endswith(COMMITS_STORED)
     assert app.notes() == ["mailed", "audit 1", "audit 2"]
+
+
+def test_a_listener_can_write_when_the_task_closes_its_session_after_the_commit(app):
+    numbers = count()
+    event.listen(app.sessions, "before_commit", lambda session: session.add(Note(text=f"audit {next(numbers)}")))
+
+    @app.task()
+    def mail(session: Session) -> None:
+        with session:
+            commit(session)
+            notes_in(session)
+
+    call = mail.send(app.engine)
+    app.drain()
+
+    assert state_of(app, call) == "succeeded"
 
 
 def test_a_commit_of_only_a_deferred_send_counts(app):

@@ -107,5 +107,5 @@ def _needs_second_pool(engine: Engine) -> bool:
         return False
     if engine.name != "sqlite":
         return True
-    is_in_memory = ":memory:" in (engine.url.database or "") or engine.url.query.get("mode") == "memory"
+    is_in_memory = ":memory:" in (engine.url.database or ":memory:") or engine.url.query.get("mode") == "memory"
     return not is_in_memory and opened_path(engine) is None
