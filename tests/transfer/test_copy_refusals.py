@@ -284,7 +284,7 @@ import resource, sys
 from pathlib import Path
 from qstore.transfer import copy
 used = int(Path("/proc/self/statm").read_text().split()[5]) * resource.getpagesize()
-resource.setrlimit(resource.RLIMIT_DATA, (used + (280 << 20), -1))
+resource.setrlimit(resource.RLIMIT_DATA, (used + (280 << 20), resource.RLIM_INFINITY))
 print(copy(*sys.argv[1:]))
 """
 

@@ -193,9 +193,10 @@ class WithWorkflows(WithCalls):
         return tasks.stores
 
     def rows(self) -> dict[str, list[str]]:
-        fields = ["name", "kind", "started_at", "finished_at", "result", "error"]
+        fields = ["name", "kind", "started_at", "finished_at", "result"]
         steps = [
-            as_text(call.ref, place, *(getattr(step, name) for name in fields))
+            # Later releases hide the input that an error of pydantic quotes.
+            as_text(call.ref, place, *(getattr(step, name) for name in fields), str(step.error).partition("input_")[0])
             for call in self.tasks.find(self.engine, limit=1000)
             for place, step in enumerate(self.tasks.steps(self.engine, call))
         ]
