@@ -145,7 +145,8 @@ def current(options: Options, json: bool) -> None:
     markers = {}
     for engine, naming, stores, names in open_databases(options):
         with translating_errors(engine), reading(engine) as connection:
-            for kind in stores or ALL_FORMATS:
+            chosen = stores if options.stores or options.queue else None  # the file of a queue also has its activity
+            for kind in chosen or ALL_FORMATS:
                 with suppress(FormatError):  # a native file has one store, and the others do not recognize its tables
                     state = inspect_store(connection, naming, kind)
                     if state.tables - {"meta"}:
