@@ -106,15 +106,15 @@ def reached_link(
             referred = [source.c[element.column.key] for element in link.key.elements]
             keys = _values(connection, referred, [condition]) - seen[link]
             seen[link] |= keys
-            for batch in batched(keys, BATCH, strict=False):
-                children = _is_among([element.parent for element in link.key.elements], batch)
-                if link.model is None:
-                    left.append((link.key.table, link.key.table, children))
-                    continue
+            columns = [element.parent for element in link.key.elements]
+            batches = [_is_among(columns, batch) for batch in batched(keys, BATCH, strict=False)]
+            if link.model is None:
+                left.extend((link.key.table, link.key.table, children) for children in batches)
+            elif batches:
                 is_own_table = link.key.table is table  # the statement can delete these rows itself
                 own = _values(connection, list(target.primary_key), conditions) if is_own_table else set()
                 own |= {instance_state(row).identity for row in objects if isinstance(row, link.model.class_)}
-                if _has_watched_row(connection, link, link.model, children, own):
+                if any(_has_watched_row(connection, link, link.model, children, own) for children in batches):
                     return link
     return None
 
