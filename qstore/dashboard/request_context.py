@@ -37,7 +37,7 @@ class KeyCount:
 
     @property
     def others(self) -> Record:
-        """The figures of the keys that have none of the `prefixes`. The two counts can be a moment apart."""
+        """The figures of the keys outside `prefixes`. They are at least 0, although `total` is counted later."""
         names = self.total.keys() - {"prefix"}
         return {name: max(self.total[name] - sum(row[name] for row in self.prefixes), 0) for name in names}
 
