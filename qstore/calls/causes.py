@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 _SENTENCES = {
     "cancel": "The application or an operator has cancelled the call.",
     "dependency": "The call needed the success of {ref}, which was cancelled or has expired.",
-    "workflow": "The workflow that had sent the call and was waiting for it was cancelled.",
+    "workflow": "The workflow that had sent the call was cancelled.",
     "newer call": "A newer call with the same unique key has replaced the call.",
     "deletion": "The application or an operator has deleted or purged the call.",
 }
