@@ -63,7 +63,7 @@ TUTORIAL = DOCS / "getting-started.md"
 CONTINUES = {
     *("application", "calls", "coming-from", "dashboard", "limits", "middleware", "migrations", "model-changes"),
     *("postgresql", "retries", "schedules", "sqlite", "tasks", "testing", "transactions", "workers"),
-    *("deploying", "workflows"),
+    *("deploying", "mysql", "workflows"),
 }
 """Pages that use the names of the tutorial's `shop.py`, with an empty database."""
 
