@@ -91,7 +91,10 @@ def stores_at(
     for url in urls_at(target):
         engine = open_engine(url, read_only=True)  # opening for writing would change another application's file
         closing.callback(engine.dispose)
-        places, refusals = _search_database(engine, naming)
+        with translating_errors(engine), reading(engine, naming) as connection:
+            if has_one_writer(engine.dialect):
+                connection.exec_driver_sql("BEGIN")  # one snapshot, because another process can be creating the store
+            places, refusals = _search_database(connection, naming)
         if refusals and not places:
             raise _no_store_error(naming, refusals, display_name(engine))
         if places and not read_only:

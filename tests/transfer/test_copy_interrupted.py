@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from pathlib import Path
 from threading import Barrier, Thread
 from typing import Any
@@ -13,6 +15,7 @@ import pytest
 from sqlalchemy import Engine, event
 
 from qstore import Event, InvalidInput, LocalKvRepository, LocalQueueRepository, QstoreError, StoreBusy
+from qstore.backends.database.inspection import inspect_store
 from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import fill, new_server, opened, rows
 from tests.support.marks import exhaustive, on_postgresql
@@ -180,6 +183,24 @@ def test_of_two_copies_at_once_one_succeeds_and_the_other_changes_nothing(target
     [loser] = [result for name, result in ended.items() if name != winner]
     assert isinstance(loser, (InvalidInput, StoreBusy))
     assert rows(there)["localkv", "kv"] == rows(str(tmp_path / winner))["localkv", "kv"]
+
+
+def test_a_copy_accepts_a_store_that_is_created_while_it_searches_the_target(tmp_path, monkeypatch):
+    with LocalKvRepository.open(tmp_path / "source") as kv:
+        kv.put("a", b"1")
+    target = tmp_path / "target"
+    target.mkdir()
+    with closing(sqlite3.connect(target / "localkv.sqlite")) as empty_file:
+        empty_file.execute("PRAGMA journal_mode = WAL")
+
+    def create_after_the_inspection(connection, naming, store):
+        state = inspect_store(connection, naming, store)
+        if store == "localkv" and not state.exists:
+            LocalKvRepository.open(target).close()
+        return state
+
+    monkeypatch.setattr("qstore.discovery.search.inspect_store", create_after_the_inspection)
+    assert copy(tmp_path / "source", target) == {"localkv": 1}
 
 
 @pytest.mark.parametrize("target", ["directory", on_postgresql("server")])
