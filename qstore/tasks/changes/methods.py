@@ -37,7 +37,8 @@ class ModelChanges(Catalog):
 
         The parameters of the task name columns of the row, such as `state` or `order_id`. A session's `insert()`,
         `update()`, `delete()` or `bulk_` method that would miss a call raises `InvalidInput`, except inside `muted`.
-        Text SQL, ON DELETE and statements outside a session send nothing, and are not refused.
+        So does a deletion whose declared `ondelete` would reach a watched row. Text SQL and statements outside a
+        session send nothing, and are not refused.
 
         At the commit, qstore reads the arguments from the row, or just before its deletion. A task gets neither old
         values nor objects. If a value does not fit its annotation, the commit raises `InvalidInput`, so prefer keys as
