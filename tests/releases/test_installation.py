@@ -1,4 +1,4 @@
-"""The checkout installs over a release, also from a clone in which pip has built that release."""
+"""The checkout installs over the first and the latest release, also from a clone in which pip has built that release."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from qstore import __version__
-from tests.releases.versions import ROOT, unpack
+from tests.releases.versions import RELEASES, ROOT, unpack
 from tests.support.marks import exhaustive
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -38,6 +38,7 @@ def update(clone: Path) -> None:
         (clone / package / "__init__.py").touch()
 
 
+@pytest.mark.parametrize("release", [RELEASES[0], RELEASES[-1]], indirect=True)
 @pytest.mark.parametrize("source", ["wheel", exhaustive("git URL")])
 def test_checkout_replaces_an_installed_release_and_the_demo_runs(release: str, source: str, tmp_path: Path) -> None:
     clone, environment = unpack(release, tmp_path / "clone"), tmp_path / "environment"
