@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from sqlalchemy.exc import DBAPIError
 
-from qstore import InvalidInput, LocalKvRepository, LockLost, LockTimeout, QstoreError, StoreBusy
+from qstore import AsyncLocalKvRepository, InvalidInput, LocalKvRepository, LockLost, LockTimeout, QstoreError, StoreBusy
 from qstore.localkv.lock_state import Hold
 from tests.contract.formats import each_format
 from tests.support.conditions import wait_until
@@ -100,14 +100,11 @@ def test_threads_that_share_a_lock_lose_no_change(kv):
 @pytest.mark.slow
 @pytest.mark.timing
 def test_a_lock_whose_renewals_fail_is_lost_from_their_error(kv, monkeypatch):
-    write = LocalKvRepository._write
+    def fail(*_):
+        raise StoreBusy("no answer")
 
-    def fail_to_renew(repository, operation, *arguments):
-        if operation.__name__ == "renew":
-            raise StoreBusy("no answer")
-        return write(repository, operation, *arguments)
-
-    monkeypatch.setattr(LocalKvRepository, "_write", fail_to_renew)
+    monkeypatch.setattr(LocalKvRepository, "_renew", fail)
+    monkeypatch.setattr(AsyncLocalKvRepository, "_renew", fail)
     lock = kv.lock("report", ttl=1)
     assert lock.acquire()
     wait_until(lambda: not lock.is_held)
