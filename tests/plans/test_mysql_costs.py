@@ -177,7 +177,7 @@ def test_the_effects_for_one_call_do_not_read_the_calls_that_wait_for_signals(ac
             selection = Calls(view.places).named(Action(action), [dead.ref])
             reads = reads_of(view.engine, lambda _: effects_of(view.places, Action(action), selection))
 
-    assert 0 < reads < MANY / 3  # to inspect the tables takes about 500
+    assert 0 < reads < MANY / 2  # a cancellation inspects the tables twice, with about 500 reads each
 
 
 @pytest.mark.parametrize("operation", ["signal", "cancel_all"])
