@@ -14,6 +14,7 @@ from qstore.backends.database.dialect import has_one_writer
 from qstore.backends.database.errors import display_name, translating_errors
 from qstore.backends.database.inspection import inspect_store
 from qstore.backends.engines import open_application, open_engine
+from qstore.backends.sqlite.host_transaction import begin_if_needed
 from qstore.backends.targets import read_target
 from qstore.backends.urls import Target, is_directory, of_file, of_store
 from qstore.common.passwords import without_passwords
@@ -93,7 +94,8 @@ def stores_at(
         closing.callback(engine.dispose)
         with translating_errors(engine), reading(engine, naming) as connection:
             if has_one_writer(engine.dialect):
-                connection.exec_driver_sql("BEGIN")  # one snapshot, because another process can be creating the store
+                connection.begin()  # on turso, this sends BEGIN
+                begin_if_needed(connection)  # one snapshot, because another process can be creating the store
             places, refusals = _search_database(connection, naming)
         if refusals and not places:
             raise _no_store_error(naming, refusals, display_name(engine))
