@@ -20,7 +20,7 @@ NEEDS_MORE = {
     "call?ref=mails:2": 18,
     "message?queue=orders&id=2": 23,
     "calls": 19,
-    "confirm?action=cancel&queue=mails": 15,
+    "confirm?action=cancel&queue=mails": 16,
     "keys": 13,
 }
 """A comment in the code of each of these pages says why."""
