@@ -364,7 +364,8 @@ class Model(Rules):
         """`tasks.drain` has found nothing else to run, and lets the open waits time out."""
         self.times_out = False
         for call in self.having("queued"):
-            assert self.obstacle(call) or self.may_stay(call, code), f"waits time out, but {call} can start"
+            cannot_start = self.obstacle(call) or self.is_superseded(call)  # such a call is dropped without an event
+            assert cannot_start or self.may_stay(call, code), f"waits time out, but {call} can start"
         for call in self.having("queued", "running"):
             if call.wait and call.task.name not in self.paused_tasks:
                 call.wait.close(steps.NoSignal())
