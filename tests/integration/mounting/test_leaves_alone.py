@@ -140,7 +140,8 @@ from sqlalchemy import MetaData, create_engine, event
 import qstore
 
 def note(target, name, *_, **__):
-    if isinstance(target, type) or target in (engine, engine.pool, engine.dialect):
+    is_foreign_class = isinstance(target, type) and not target.__module__.startswith("qstore")
+    if is_foreign_class or target in (engine, engine.pool, engine.dialect):
         print(getattr(target, "__name__", target), name)
 
 engine = create_engine(sys.argv[1])
