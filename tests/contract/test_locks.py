@@ -8,7 +8,15 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from sqlalchemy.exc import DBAPIError
 
-from qstore import AsyncLocalKvRepository, InvalidInput, LocalKvRepository, LockLost, LockTimeout, QstoreError, StoreBusy
+from qstore import (
+    AsyncLocalKvRepository,
+    InvalidInput,
+    LocalKvRepository,
+    LockLost,
+    LockTimeout,
+    QstoreError,
+    StoreBusy,
+)
 from qstore.localkv.lock_state import Hold
 from tests.contract.formats import each_format
 from tests.support.conditions import wait_until

@@ -1,4 +1,4 @@
-"""The checkout installs over the first and the latest release, also from a clone in which pip has built that release."""
+"""The checkout installs over the first and the latest release, also from a clone in which pip has built them."""
 
 from __future__ import annotations
 
