@@ -165,8 +165,8 @@ def test_a_pause_delays_no_other_queue(fleet):
 
 
 def test_a_pause_ends_when_a_message_is_due(fleet):
+    fleet.repository("mails").send("later", delay=600)  # first, or the call that it wakes could win the next race
     with fleet.waiting("mails"):
-        fleet.repository("mails").send("later", delay=600)
         fleet.lose_races("mails")
         assert fleet.cooldown("mails").seconds_left() <= 600
 
