@@ -186,7 +186,7 @@ class WithCalls(WithActivity):
         send("note", "after two queues", after=[sent["delayed"], sent["retried"], sent["result"]])
         send("note", "after a dead call", after=sent["dead"])
         send("note", "despite a dead call", after=[sent["dead"], sent["delayed"]], despite_dead=True)
-        tasks.signal(engine, "for answered", ANSWER)
+        tasks.signal(engine, "for answered", ANSWER, keep=7 * 86_400)  # without `keep`, its receipt would free its name
         for text in ("sleeping", "waiting", "signalled", "answered", "dead with a step"):
             sent[text] = send("flow", text)
         sent["with errors"] = send("with_errors")
