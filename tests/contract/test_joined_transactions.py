@@ -147,17 +147,16 @@ def test_rollback_undoes_operation_in_released_savepoint(host: Host, clock: Manu
     assert host.orders() == []
 
 
-def test_operation_shares_the_fate_of_a_row_that_begins_the_transaction_in_a_savepoint(host: Host) -> None:
-    """With SQLAlchemy's defaults, the driver commits both, unless an earlier test has made a task or a topic."""
+def test_operation_shares_the_fate_of_a_row_that_begins_the_transaction_in_a_savepoint(host: Host, monkeypatch) -> None:
+    """With SQLAlchemy's defaults, the driver commits both at the end of the savepoint."""
+    monkeypatch.setattr("qstore.backends.commit_writes._expects_writes", False)  # the tasks of other tests set it
     with host.nested():
         host.order("nested")
         host.joined("localkv").put("k", b"1")
     host.bind.rollback()
     value = host.joined("localkv").get("k")
     host.bind.rollback()
-    both = (["nested"], b"1")
-    neither = ([], None)
-    assert (host.orders(), value) in ([both, neither] if host.kind == PLAIN else [neither])
+    assert (host.orders(), value) == ((["nested"], b"1") if host.kind == PLAIN else ([], None))
 
 
 def test_the_trap_is_real_releasing_a_savepoint_commits_with_sqlalchemys_defaults(
