@@ -56,6 +56,8 @@ class Application:
     databases: tuple[str, ...] = ALL
     driver = ""
     is_async = False
+    work_hides_stores = False
+    """Whether `work` chooses a tenant, so that the task's own `send` cannot reach qstore's tables afterwards."""
     engine_options: dict[str, Any] = {}  # noqa: RUF012  subclasses replace it
     session_options: dict[str, Any] = {}  # noqa: RUF012  subclasses replace it
     tasks_options: dict[str, Any] = {}  # noqa: RUF012  subclasses replace it
