@@ -129,7 +129,7 @@ def _describe_writers(processes: set[int]) -> Iterator[str]:
     for process in sorted(processes):
         yield (
             f"process {process}{_name(process)} holds the write lock, so every write fails after 5 seconds, and"
-            " workers send no heartbeats; end its transaction. If it runs a slow task, give that task atomic=False"
+            " workers send no heartbeats; end its transaction. If it runs a task, let it commit before slow work"
         )
 
 
