@@ -105,10 +105,11 @@ def record_balance(session: Session) -> None:
     session.add(Balance(cents=session.scalar(select(func.sum(Charge.cents))) or 0))
 
 
-@tasks.task(queue="reports", atomic=False, keep_result=3600, expires=600)
+@tasks.task(queue="reports", keep_result=3600, expires=600)
 def export_orders(session: Session) -> list[OrderShown]:
-    """Return all orders. With `atomic=False`, this slow task does not hold the write lock."""
-    orders = session.scalars(select(Order).order_by(Order.id)).all()
+    """Return all orders, slowly."""
+    orders = [OrderShown.of(order) for order in session.scalars(select(Order).order_by(Order.id))]
+    session.commit()  # before slow work: frees the connection, and SQLite's write lock
     message = current_message()
     exported: list[OrderShown] = []
     for order in orders:
@@ -116,5 +117,5 @@ def export_orders(session: Session) -> list[OrderShown]:
             message.raise_if_stopped()
             message.report_progress(len(exported), of=len(orders))
         time.sleep(0.5)  # stands for slow work, so that you can watch the progress
-        exported.append(OrderShown.of(order))
+        exported.append(order)
     return exported
