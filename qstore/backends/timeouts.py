@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from sqlalchemy import Connection, text
 
@@ -13,11 +14,24 @@ TIMEOUTS = "current_setting('lock_timeout'), current_setting('statement_timeout'
 
 SET_LOCAL = text("SELECT set_config('lock_timeout', :lock, true), set_config('statement_timeout', :statement, true)")
 
+READ_SETTINGS = f"{identity.READ}, {TIMEOUTS}"
 
-def identity_and_timeouts(connection: Connection) -> tuple[identity.Identity, bool]:
-    """Read a connection's identity, and whether PostgreSQL would end a long wait for a lock, in one round trip."""
-    role, search_path, *timeouts = connection.exec_driver_sql(f"{identity.READ}, {TIMEOUTS}").one()
-    return identity.Identity(role, search_path), any(each != "0" for each in timeouts)
+
+class TransactionSettings(NamedTuple):
+    """The role and `search_path` of a transaction, and whether PostgreSQL would end its long wait for a lock."""
+
+    identity: identity.Identity
+    has_timeouts: bool
+
+    @classmethod
+    def of(cls, role: str, search_path: str, *timeouts: str) -> TransactionSettings:
+        """Return the settings in the columns of `READ_SETTINGS`."""
+        return cls(identity.Identity(role, search_path), any(timeout != "0" for timeout in timeouts))
+
+
+def settings_of(connection: Connection) -> TransactionSettings:
+    """Read the settings of a connection's transaction, in one round trip."""
+    return TransactionSettings.of(*connection.exec_driver_sql(READ_SETTINGS).one())
 
 
 @contextmanager

@@ -25,7 +25,7 @@ from qstore.tasks.binds import on_bind
 from qstore.tasks.defining.task import Catalog, Task
 from qstore.tasks.running.call import DetachedAttempt, RunningCall
 from qstore.tasks.sending.scheduling import TASK_NAMES
-from qstore.tasks.testing import DEFAULT_POLICY
+from qstore.tasks.testing.running import DEFAULT_POLICY
 from qstore.worker.outcomes import describe
 
 EXAMPLES = 5

@@ -61,6 +61,46 @@ class _ConnectionsWithHook(dict[Any, Any]):
         return super().__contains__(bind)
 
 
+def before_each_use(transaction: SessionTransaction, check: Callable[[], None]) -> None:
+    """Call a function whenever the session needs a connection in a transaction, also one that it already has."""
+    transaction._connections = _CheckedConnections(transaction._connections, check)
+
+
+class _CheckedConnections(dict[Any, Any]):
+    """Replaces `SessionTransaction._connections`, to call a function before each lookup."""
+
+    def __init__(self, entries: dict[Any, Any], check: Callable[[], None]) -> None:
+        super().__init__(entries)
+        self._check = check
+
+    def __contains__(self, bind: object) -> bool:
+        self._check()
+        return super().__contains__(bind)
+
+
+def before_commit_of(transaction: SessionTransaction, connection: Connection, first: Callable[[], None]) -> None:
+    """Call a function just before the session commits a connection. It commits its connections in any order."""
+    _, inner, commits, closes = transaction._connections[connection]
+    entry: Any = (connection, _LaterCommit(first, inner), commits, closes)
+    transaction._connections[connection] = entry
+    transaction._connections[connection.engine] = entry
+
+
+class _LaterCommit:
+    """Stands for a database transaction whose commit follows a function."""
+
+    def __init__(self, first: Callable[[], None], inner: Any) -> None:
+        self._first = first
+        self._inner = inner
+
+    def commit(self) -> None:
+        self._first()
+        self._inner.commit()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+
 @cache
 def check_atomic_sessions() -> None:
     """Raise BackendUnsupported unless the functions for `_connections` work with this version of SQLAlchemy."""

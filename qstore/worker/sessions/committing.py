@@ -1,0 +1,199 @@
+"""The session of a task or handler that has not chosen `atomic`: it is atomic from one real commit to the next.
+
+A commit that has written also renews the lease, so a worker that has lost the message commits nothing. The first one
+stores a *mark* in the message, which keeps it from starting again. `commit_rules.py` has what `tasks.drain` shares.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import override
+
+from sqlalchemy import Connection
+from sqlalchemy.orm import Session, SessionTransaction
+
+from qstore.backends import commit_writes
+from qstore.backends.database.error_kinds import ERRORS
+from qstore.backends.timeouts import TransactionSettings
+from qstore.backends.writes import FirstWrite, PlainReads, Writes
+from qstore.compat.sqlalchemy.atomic_sessions import before_commit_of, join
+from qstore.worker.commit_rules import NO_MARK, CommitRefused, CommitRules, TransactionOfAround
+from qstore.worker.outcomes import LeaseLost
+from qstore.worker.sessions.atomic import AtomicSession
+from qstore.worker.sessions.kept_locks import KeptLocks
+from qstore.worker.sessions.roots import RealCommit, TakenConnection
+
+
+class CommittingSession(AtomicSession):
+    """An atomic session in which the handler's `commit()` commits the roots. `close()` still only keeps the changes."""
+
+    has_real_commit = False
+    """Whether the handler has really committed, with or without a write."""
+    locks: KeptLocks | None = None
+    """The kept locks, once the handler has taken a lock."""
+    _rules: CommitRules | None = None
+    _is_closing = False
+    _is_committing = False
+    """Whether the current transaction of the session has begun a real commit."""
+    _elsewhere: tuple[Writes, ...] = ()
+    """The writes of the current transaction in the other databases of `binds=`."""
+    _first_write: FirstWrite | None = None
+    _reads: tuple[PlainReads, ...] = ()
+    """After a committed write: the statements of the open roots on a server."""
+
+    @property
+    def refusal(self) -> CommitRefused | None:
+        """Why the message is dead, even if the handler has caught that error."""
+        return None if self._rules is None else self._rules.refusal
+
+    def make_commits_real(self) -> None:
+        """Called when the handler starts. The commits of `around` and of middleware before that are held back."""
+        commit_writes.hold(self._session, self._before_commit)
+        if self._connections:
+            of_around = TransactionOfAround(self._session, self.counted_connections)
+            self._rules = CommitRules(self._session, self._lease.identity, of_around)
+
+    def _before_commit(self) -> None:
+        """After the application's listeners of `before_commit`, make the handler's commit a real one."""
+        if self.has_returned or self._is_closing:
+            return
+        if self._rules is None:  # only now, because most handlers never commit
+            self._rules = CommitRules(self._session, self._lease.identity, None)
+        if self._rules.holds_commit():
+            return
+        try:
+            self._prepare_commit(self._rules)
+        except BaseException:
+            commit_writes.hold(self._session, self._before_commit)
+            raise
+        self._is_committing = True
+
+    def _prepare_commit(self, rules: CommitRules) -> None:
+        """Run the deferred writes, renew the lease if anything is written, and let the session commit the roots."""
+        self._write_pending()
+        examined = {taken.connection: rules.examine(taken.writes) for taken in self._connections.values()}
+        has_written = any(state.has_written for state in examined.values())
+        if has_written or any(writes.exist() for writes in self._elsewhere):
+            taken = self._checked_connection()
+            state = examined.get(taken.connection)
+            self._renew_and_mark(rules, taken.connection, state and state.settings)
+            self._commit_first(taken, self._delivery.note_commit)
+        elif self._connections:
+            self._commit_first(self._checked_connection(), lambda: None)
+
+    def _renew_and_mark(self, rules: CommitRules, connection: Connection, settings: TransactionSettings | None) -> None:
+        delivery = self._delivery
+        mark = None
+        if not delivery.has_committed:
+            mark = delivery.job.commit_mark() or rules.refuse(NO_MARK)
+        if delivery.is_abandoned:
+            raise LeaseLost(delivery)
+        if self.locks is not None:
+            self.locks.refuse_lost(self._engine if self.holds_write_lock else None)
+        self._lease.renew(delivery, connection, mark, settings)
+
+    def _commit_first(self, taken: TakenConnection, note_stored: Callable[[], None]) -> None:
+        """Let the session's commit begin with this root. Otherwise, a crash could store a write without the mark."""
+        transaction = self._session.get_transaction()
+        if transaction is None:
+            return
+        commit = RealCommit(taken, [taken, *self._others(taken)], note_stored)
+        join(transaction, taken.connection, commit, commits=True)
+        for writes in self._elsewhere:
+            before_commit_of(transaction, writes.connection, commit.commit)
+
+    @override
+    def after_commit(self) -> None:
+        """After a real commit, free the connections and the kept locks, which the application's listeners can need."""
+        if not self._is_committing or self._rules is None:
+            return
+        self.has_real_commit = True
+        self._rules.note_commit()
+        self._release(*self._connections)
+        if self.locks is not None:
+            self.locks.release_kept()
+
+    @override
+    def after_end(self, transaction: SessionTransaction) -> None:
+        """After a real commit, also a failed one, begin afresh."""
+        if transaction.parent is not None or self.has_returned:
+            return
+        self._elsewhere = ()
+        if self._is_committing:
+            self._is_committing = False
+            self._release(*self._connections)
+            self._committed.clear()
+            self._guards = [guard for guard in self._guards if guard.has_committed]
+            commit_writes.discard(self._session)
+            commit_writes.hold(self._session, self._before_commit)
+        super().after_end(transaction)
+        if not self._connections:
+            self._forget_statements()
+        if self._rules is not None and self._rules.of_around is not None:
+            self._rules.of_around.note_end()
+
+    @override
+    def _keep_changes(self, session: Session) -> None:
+        if self._rules is not None and self._rules.of_around is not None:
+            session.flush()
+            self._rules.of_around.note_close()
+        self._is_closing = True
+        try:
+            super()._keep_changes(session)
+        finally:
+            self._is_closing = False
+
+    @override
+    def _begin_elsewhere(self, transaction: SessionTransaction, connection: Connection) -> None:
+        if not self._delivery.has_committed:
+            super()._begin_elsewhere(transaction, connection)
+        self._elsewhere += (Writes(connection),)
+
+    @override
+    def _begin_root(self, connection: Connection) -> None:
+        """After a committed write, let a read take no write lock, as for an attribute that is loaded again."""
+        if not self._delivery.has_committed:
+            super()._begin_root(connection)
+        elif self._backend.has_write_lock:
+            self._first_write = FirstWrite(connection, partial(self._take_write_lock, connection))
+        else:
+            super()._begin_root(connection)
+            self._reads += (PlainReads(connection),)
+
+    @override
+    def _ack(self) -> None:
+        """After a real commit, leave the ack to the worker if nothing is left to write. It can repeat a failed ack."""
+        if self.has_real_commit and not self._connections:
+            return
+        if not self._delivery.has_committed or self._has_written_again():
+            super()._ack()
+            return
+        for taken in self._connections.values():
+            with suppress(*ERRORS, OSError):
+                taken.root.commit()
+
+    def _has_written_again(self) -> bool:
+        """Whether an open root has written. If its connection is lost, the server cannot tell that."""
+        if self.holds_write_lock:
+            return True
+        try:
+            return any(taken.writes.exist() for taken in self._connections.values())
+        except (*ERRORS, OSError):
+            if all(reads.are_all_statements for reads in self._reads):
+                return False
+            raise
+
+    def _forget_statements(self) -> None:
+        self._reads = ()
+        if self._first_write is not None:
+            self._first_write.end()
+            self._first_write = None
+
+    @override
+    def detach(self) -> None:
+        super().detach()
+        if self._rules is not None:
+            self._rules.end()
+            self._forget_statements()
