@@ -131,6 +131,9 @@ class Application:
     def begin(self, session):
         """Prepare the session of a task for its next statement."""
 
+    def keep_settings(self, session):
+        """Let the settings that `work` chooses also hold after the commits of a task that has not chosen `atomic`."""
+
     def commit(self, session):
         done(session.commit())
 
