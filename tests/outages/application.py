@@ -16,8 +16,9 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 
 import qstore
 from qstore import steps
+from qstore.queues.reasons import COMMITS_STORED
 from tests.outages.faults import Faults
-from tests.outages.statements import OWN_TABLE, Plan, own_sql, part
+from tests.outages.statements import OWN_TABLE, Kind, Outage, Plan, own_sql, part
 from tests.support.backends import ManualClock
 from tests.support.databases import empty_database
 from tests.support.server_clocks import following
@@ -46,6 +47,8 @@ class Ending:
     rows: list[str]
     has_undone: bool = False
     has_fallen_back: bool = False
+    has_stored_commits: bool = False
+    """Whether the call is dead with the reason that a retry would repeat its commits."""
     key: bytes | None = None
     topic: list[int] = field(default_factory=list)
     error: str | None = field(default=None, compare=False)
@@ -60,15 +63,49 @@ ENDINGS = {
     "atomic": Ending("succeeded", rows_of("order")),
     "sending": Ending("succeeded", rows_of("order")),
     "committing": Ending("succeeded", rows_of("order")),
+    "committing_twice": Ending("succeeded", rows_of("order", "invoice", "end")),
+    "ending_with_commit": Ending("succeeded", rows_of("order")),
     "stores": Ending("succeeded", rows_of("order"), key=b"x", topic=[PRICE]),
     "workflow": Ending("succeeded", rows_of("flight", "card", "hotel", "end")),
     "defaults": Ending("succeeded", rows_of("flight", "card")),
     "wrapping": Ending("succeeded", rows_of("card")),
     "undoing": Ending("dead", rows_of("undo"), has_undone=True),
 }
-"""By scenario."""
+"""By scenario, without an outage."""
 
-ASYNC_SCENARIOS = ("atomic", "sending", "workflow", "defaults")
+EARLIER_COMMITS: dict[str, dict[str, list[str]]] = {
+    "committing": {"order": [], "send": ["order"], "read": ["order"], "worker": ["order"]},
+    "committing_twice": {
+        "order": [],
+        "invoice": ["order"],
+        "end": ["order", "invoice"],
+        "worker": ["order", "invoice"],
+    },
+    "ending_with_commit": {"order": []},
+}
+"""The scenarios that commit without `atomic`. For each part that an outage can end, the parts that have committed."""
+
+ASYNC_SCENARIOS = ("atomic", "sending", "committing_twice", "ending_with_commit", "workflow", "defaults")
+
+
+def possible_endings(scenario: str, outage: Outage) -> list[Ending]:
+    """An outage changes nothing, unless it follows a committed write. Then the call is dead, and keeps its commits."""
+    part_name = outage.place.part
+    committed = EARLIER_COMMITS.get(scenario, {}).get(part_name)
+    if committed is None:
+        return [ENDINGS[scenario]]
+    if outage.kind is Kind.UNANSWERED_COMMIT:
+        if part_name == "worker":
+            return [ENDINGS[scenario]]
+        committed = [*committed, part_name]
+    if not committed:
+        return [ENDINGS[scenario]]
+    dead = Ending("dead", rows_of(*committed), has_stored_commits=True)
+    if part_name == "worker":  # only some of its statements belong to the task's last transaction
+        return [ENDINGS[scenario], dead]
+    if outage.kind is Kind.LOCK_TIMEOUT and not outage.place.is_own:  # qstore asks for SQLite's write lock again
+        return [ENDINGS[scenario], dead]
+    return [dead]
 
 
 @dataclass
@@ -182,6 +219,7 @@ class Application(ABC):
             rows,
             has_undone=number in self._undone,
             has_fallen_back=number in self._fallen_back,
+            has_stored_commits=status.state == "dead" and (status.error or "").endswith(COMMITS_STORED),
             key=kv.get(f"key {number}"),
             topic=[entry.value for entry in entries],
             error=status.error,
@@ -234,7 +272,6 @@ class SyncApplication(Application):
 
         @self.tasks.task(name="committing")
         def committing(session: Session, number: int) -> None:
-            """An outage after its commit is no error of its own, which would make the call dead."""
             with part("order"):
                 self.write(session, number, "order")
                 session.commit()
@@ -242,6 +279,22 @@ class SyncApplication(Application):
                 child.send(session)
             with part("read"):
                 self.read(session, number)
+
+        @self.tasks.task(name="committing_twice")
+        def committing_twice(session: Session, number: int) -> None:
+            for name in ("order", "invoice"):
+                with part(name):
+                    self.write(session, number, name)
+                    session.commit()
+            with part("end"):
+                self.write(session, number, "end")
+
+        @self.tasks.task(name="ending_with_commit")
+        def ending_with_commit(session: Session, number: int) -> None:
+            """The call is complete after its commit, so an outage of its ack must not make it dead."""
+            with part("order"):
+                self.write(session, number, "order")
+                session.commit()
 
         @self.tasks.task(name="stores", retry_on=BankDown)
         def stores(session: Session, number: int) -> None:
@@ -258,6 +311,7 @@ class SyncApplication(Application):
 
         self._child = child
         self.scenarios.update(atomic=atomic, sending=sending, committing=committing, stores=stores)
+        self.scenarios.update(committing_twice=committing_twice, ending_with_commit=ending_with_commit)
 
     def _define_workflows(self) -> None:
         def undo(number: int) -> None:
@@ -366,6 +420,21 @@ class AsyncApplication(Application):
             with part("order"):
                 await write(session, number, "order")
 
+        @self.tasks.task(name="committing_twice")
+        async def committing_twice(session: AsyncSession, number: int) -> None:
+            for name in ("order", "invoice"):
+                with part(name):
+                    await write(session, number, name)
+                    await session.commit()
+            with part("end"):
+                await write(session, number, "end")
+
+        @self.tasks.task(name="ending_with_commit")
+        async def ending_with_commit(session: AsyncSession, number: int) -> None:
+            with part("order"):
+                await write(session, number, "order")
+                await session.commit()
+
         @self.tasks.task(name="workflow", atomic=False, retry_on=BankDown, limit=qstore.Limit(at_once=2))
         async def workflow(session: AsyncSession, number: int) -> None:
             with part("flight"):
@@ -398,6 +467,7 @@ class AsyncApplication(Application):
                     await steps.run_async("invoice", fall_back, number)
 
         self.scenarios.update(atomic=atomic, sending=sending, workflow=workflow, defaults=defaults)
+        self.scenarios.update(committing_twice=committing_twice, ending_with_commit=ending_with_commit)
 
 
 @contextmanager

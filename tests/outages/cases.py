@@ -39,6 +39,11 @@ FURTHER_CASES = [
     ("atomic", Outage(Kind.FULL_DISK, own_sql_in("worker"))),  # the flush before the commit
     ("committing", Outage(Kind.FULL_DISK, qstore_in("send"))),
     ("committing", Outage(Kind.LOST_CONNECTION, own_sql_in("read"))),
+    ("committing_twice", Outage(Kind.FULL_DISK, qstore_in("order"))),  # before anything is committed
+    ("committing_twice", Outage(Kind.UNANSWERED_COMMIT, own_sql_in("order"))),  # only the mark tells of the commit
+    ("committing_twice", Outage(Kind.READ_ONLY, qstore_in("invoice"))),
+    ("committing_twice", Outage(Kind.DEADLOCK, own_sql_in("end"))),
+    ("ending_with_commit", Outage(Kind.LOST_CONNECTION, own_sql_in("order"))),
     ("stores", Outage(Kind.FULL_DISK, qstore_in("cache"))),
     ("stores", Outage(Kind.READ_ONLY, qstore_in("key"))),
     ("stores", Outage(Kind.CANCELLED, qstore_in("key"))),

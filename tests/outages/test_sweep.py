@@ -1,11 +1,14 @@
-"""A call ends as it does without an outage, whichever of its statements the outage hits."""
+"""A call ends as it does without an outage, whichever of its statements the outage hits.
+
+The exception is an outage after a committed write of a task that has not chosen `atomic`: see `possible_endings`.
+"""
 
 from contextlib import ExitStack
 from functools import cache
 
 import pytest
 
-from tests.outages.application import ENDINGS, application, new_database
+from tests.outages.application import ENDINGS, application, new_database, possible_endings
 from tests.outages.cases import database_of, is_async, listed_cases, sweeps
 from tests.outages.statements import Plan
 
@@ -32,7 +35,7 @@ def test_an_outage_does_not_change_how_a_call_ends(app, scenario, outage):
     ending = app.run(scenario, plan)
 
     assert plan.failed_statement is not None, "the outage has hit no statement: choose another place in cases.py"
-    assert ending == ENDINGS[scenario], f"{ending}\nfailed statement: {plan.failed_statement}"
+    assert ending in possible_endings(scenario, outage), f"{ending}\nfailed statement: {plan.failed_statement}"
 
 
 @pytest.mark.timeout(1800)  # a sweep has up to some hundred calls
@@ -50,7 +53,7 @@ def test_each_statement_of_a_call_can_fail(app, scenario, kind):
         ending = app.run(scenario, plan)
         if plan.failed_statement is not None:  # the number of the worker's polls varies
             hits += 1
-        if ending != ENDINGS[scenario]:
+        if ending not in possible_endings(scenario, outage):
             differences.append(f"{outage}: {ending}\n    failed statement: {plan.failed_statement}")
 
     assert hits > 0
