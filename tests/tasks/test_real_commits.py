@@ -256,6 +256,21 @@ def test_each_commit_is_visible_at_once_and_frees_the_connection(each_app, queue
     assert sorted(app.calls) == [0, 1, 2]
 
 
+def test_the_attempt_is_the_last_from_the_first_committed_write(app):
+    def commit_twice(session):
+        for work in (commit_of_read, commit):
+            work(session)
+            seen.append(message().is_last_attempt)
+
+    seen = []
+    mail = define(app, commit_twice)
+    after_drain(app, mail)
+    assert seen == [False, True]
+    seen.clear()
+    state_after_worker(app, mail)
+    assert seen == [False, True]
+
+
 def test_a_commit_of_reads_frees_the_connection(app):
     def read_and_commit(session):
         connection = session.connection()
@@ -667,6 +682,8 @@ def with_begin(engine):
 @pytest.mark.parametrize("first_write", ["row", "send", "savepoint"])
 def test_a_read_after_a_committed_write_leaves_the_write_lock_to_others(app, mode, first_write):
     options = {"autocommit=False": {"connect_args": {"autocommit": False}}, "AUTOCOMMIT": {"isolation_level": mode}}
+    with app.engine.connect() as connection:  # otherwise, each open read blocks the commits of others
+        connection.exec_driver_sql("PRAGMA journal_mode = WAL")
     engine = create_engine(app.engine.url, **options.get(mode, {}))
     if mode == "BEGIN":
         with_begin(engine)

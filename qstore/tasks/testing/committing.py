@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 from typing import cast, override
@@ -13,9 +13,11 @@ from sqlalchemy.orm import Session, SessionTransaction
 from qstore.backends import commit_writes
 from qstore.backends.identity import Identity
 from qstore.backends.writes import SavepointWrites
+from qstore.tasks.current import CurrentMessage, set_last_attempt
 from qstore.tasks.testing.savepoints import Savepoints
 from qstore.worker.commit_rules import CommitRefused, CommitRules, TransactionOfAround
 from qstore.worker.sessions.base import has_unwritten_changes
+from qstore.worker.sessions.kept_locks import KeptLocks
 
 
 class _Commit(Enum):
@@ -29,10 +31,10 @@ class _Commit(Enum):
 class CommittingSavepoints(Savepoints):
     """Savepoints in which a later error does not undo the task's `commit()`."""
 
-    def __init__(self, session: Session, connection: Connection, after_commit: Callable[[], None]) -> None:
-        """`after_commit` runs after each commit that would be real."""
+    def __init__(self, session: Session, connection: Connection, message: CurrentMessage, locks: KeptLocks) -> None:
         super().__init__(session, connection, atomic=True, has_watches=False)
-        self._after_commit = after_commit
+        self._message = message
+        self._locks = locks
         self.has_committed = False
         """Whether the task has committed a write."""
         self._commit_kind = _Commit.HELD
@@ -94,11 +96,13 @@ class CommittingSavepoints(Savepoints):
         with commit_writes.last_before_commit(self._session, lambda _: self._examine(rules)):
             listener_error = self._release_transaction()
         if self._commit_kind is not _Commit.HELD:
-            self.has_committed = self.has_committed or self._commit_kind is _Commit.OF_WRITES
-            self._is_kept = self.has_committed
+            if self._commit_kind is _Commit.OF_WRITES:
+                self.has_committed = True
+                self._is_kept = True
+                set_last_attempt(self._message, is_last=True)
             rules.note_commit()
             self._end_real_transaction()
-            self._after_commit()
+            self._locks.release_kept()
         self._begin_next()
         if listener_error is not None:
             raise listener_error

@@ -100,7 +100,7 @@ def run_call(
     )
     savepoints: Savepoints
     if policy.has_final_commits:
-        savepoints = CommittingSavepoints(session, connection, after_commit=locks.release_kept)
+        savepoints = CommittingSavepoints(session, connection, call.message, locks)
     else:
         savepoints = Savepoints(session, connection, atomic=atomic, has_watches=tasks.has_watches)
     call.commit_in_test = savepoints.commit_for_worker

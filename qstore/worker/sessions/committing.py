@@ -79,7 +79,7 @@ class CommittingSession(AtomicSession):
             taken = self._checked_connection()
             state = examined.get(taken.connection)
             self._renew_and_mark(rules, taken.connection, state and state.settings)
-            self._commit_first(taken, self._delivery.note_commit)
+            self._commit_first(taken, self._note_stored)
         elif self._connections:
             self._commit_first(self._checked_connection(), lambda: None)
 
@@ -93,6 +93,10 @@ class CommittingSession(AtomicSession):
         if self.locks is not None:
             self.locks.refuse_lost(self._engine if self.holds_write_lock else None)
         self._lease.renew(delivery, connection, mark, settings)
+
+    def _note_stored(self) -> None:
+        self._delivery.note_commit()
+        self._delivery.job.note_final_commit()
 
     def _commit_first(self, taken: TakenConnection, note_stored: Callable[[], None]) -> None:
         """Let the session's commit begin with this root. Otherwise, a crash could store a write without the mark."""
