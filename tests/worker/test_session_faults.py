@@ -176,12 +176,15 @@ def test_a_handler_that_fails_after_its_commit_is_retried_only_by_choice(file_sh
 
 
 @pytest.mark.parametrize("limit", [0, 3600])
-def test_an_atomic_task_that_holds_the_write_lock_for_long_gets_advice(tmp_path, limit, monkeypatch, caplog):
+@pytest.mark.parametrize(("options", "advice"), [({}, "Commit before slow work"), ({"atomic": True}, "atomic=False")])
+def test_an_atomic_task_that_holds_the_write_lock_for_long_gets_advice(
+    tmp_path, limit, options, advice, monkeypatch, caplog
+):
     monkeypatch.setattr("qstore.worker.sessions.attempt.LONGEST_LOCK", limit)
     tasks, engine = qstore.Tasks(metadata := MetaData()), create_engine(f"sqlite:///{tmp_path}/app.sqlite")
     metadata.create_all(engine)
 
-    @tasks.task(name="ship")
+    @tasks.task(name="ship", **options)
     def ship(session):
         session.execute(text("SELECT 1"))
         time.sleep(0.02)  # one step of the clock of Windows
@@ -189,7 +192,7 @@ def test_an_atomic_task_that_holds_the_write_lock_for_long_gets_advice(tmp_path,
     ship.send_many(engine, [{}, {}])
     assert tasks.worker(sessionmaker(engine)).drain() == 2
     engine.dispose()
-    assert [("the task ship" in it, "atomic=False" in it) for it in caplog.messages] == [(True, True)] * (not limit)
+    assert [("the task ship" in it, advice in it) for it in caplog.messages] == [(True, True)] * (not limit)
 
 
 @pytest.mark.parametrize("writes", [False, True])

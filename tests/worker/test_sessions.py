@@ -156,7 +156,10 @@ def test_listeners_see_each_transaction_of_the_handler(file_shop: Shop) -> None:
     assert seen[:5] == ["begin", "commit", "begin", "commit", "end"]
 
 
-def test_a_rollback_before_the_first_commit_releases_the_write_lock(sqlite_shop: Shop) -> None:
+@pytest.mark.parametrize(("options", "expected"), [({}, [True, True, True]), ({"atomic": True}, [True, False, False])])
+def test_the_end_of_a_transaction_releases_the_write_lock_unless_a_commit_is_held(
+    sqlite_shop: Shop, options: dict[str, Any], expected: list[bool]
+) -> None:
     path, free = Path(str(sqlite_shop.engine.url.database)), []
 
     def handle(session: Session, _message: Any) -> None:
@@ -166,8 +169,8 @@ def test_a_rollback_before_the_first_commit_releases_the_write_lock(sqlite_shop:
             free.append(is_free(path))
 
     sqlite_shop.send("a")
-    assert sqlite_shop.worker(handle).drain() == 1
-    assert free == [True, False, False]
+    assert sqlite_shop.worker(handle, **options).drain() == 1
+    assert free == expected
 
 
 @pytest.fixture(params=["sqlite", POSTGRESQL, exhaustive(MYSQL)])
