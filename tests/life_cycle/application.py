@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
-from sqlalchemy import MetaData, insert
+from sqlalchemy import MetaData, func, insert, select
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, declarative_base
 
@@ -20,7 +20,7 @@ from qstore.calls.polling import Polls
 from qstore.calls.schedules.keys import first_due_keys
 from qstore.tasks.schedules.at_run_time import DueTicks
 from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES, REQUESTS, Database, effects_topic
-from tests.life_cycle.workflow import AFTER_COMMIT, Definition, Plan, Step, complete, perform
+from tests.life_cycle.workflow import AFTER_COMMIT, EARLY_COMMIT, Definition, Plan, Step, complete, perform
 
 TICK = 60
 """Seconds between the ticks of a schedule."""
@@ -38,7 +38,10 @@ class Started:
 
 
 class Ended(NamedTuple):
-    """The function of a task has ended. By step: its value or error, and the ref of the child that it has sent."""
+    """The function of a task has ended. By step: its value or error, and the ref of the child that it has sent.
+
+    For each commit, `seen` has the number of its rows that another connection has found just afterwards.
+    """
 
     seen: dict[str, Any]
     children: dict[str, str]
@@ -112,6 +115,9 @@ class Release:
     async def _run(self, definition: Definition, session: Any, number: int, owner: str, *, is_async: bool) -> int:
         message = qstore.current_message()
         assert message is not None
+        if definition.commits_early:
+            await self._write(session, message.ref, EARLY_COMMIT)
+            await _result(session.commit())
         started = Started(message.ref, {"number": number, "owner": owner}, message.attempt, message.is_last_attempt)
         self.reports.put(started)
         plan = await _ignoring_cancellation(started.plan) if is_async else started.plan.result()
@@ -120,8 +126,7 @@ class Release:
 
         async def work(name: str) -> int | list[int | str]:
             if session is not None:
-                await _result(session.execute(insert(EFFECTS).values(ref=message.ref, name=name)))
-                await _result(effects_topic(self.tasks, session).publish((message.ref, name)))
+                await self._write(session, message.ref, name)
             plan.fail_at(name)
             if name in plan.children:
                 child = await _result(self.tasks[plan.children[name].name].send(session, number=plan.token))
@@ -148,18 +153,28 @@ class Release:
 
         try:
             await perform(definition, plan, take, seen)
-            await work("end")
-            if definition.commits:
+            for name in plan.commits:
+                await work(name)
                 await _result(session.commit())
-                await _result(self.tasks.localkv(session).increment(AFTER_COMMIT))
-                plan.fail_at("after commit")
-                if plan.writes_again:
-                    await work("again")
+                seen[name] = self._visible_rows(message.ref, name)
+                plan.fail_at(f"after {name}")
+            if not plan.ends_with_commit:
+                if definition.commits:
+                    await _result(self.tasks.localkv(session).increment(AFTER_COMMIT))
+                await work("end")
             if plan.cancels:
                 await _result(self.tasks.cancel_all(session, arguments={"owner": plan.cancels}))
             return plan.token
         finally:
             self.reports.put(Ended(seen, children))
+
+    async def _write(self, session: Any, ref: str, name: str) -> None:
+        await _result(session.execute(insert(EFFECTS).values(ref=ref, name=name)))
+        await _result(effects_topic(self.tasks, session).publish((ref, name)))
+
+    def _visible_rows(self, ref: str, name: str) -> int | None:
+        with self.database.engine.connect() as connection:
+            return connection.scalar(select(func.count()).where(EFFECTS.c.ref == ref, EFFECTS.c.name == name))
 
 
 async def _ignoring_cancellation(plan: Future[Plan]) -> Plan:

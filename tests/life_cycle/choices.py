@@ -11,7 +11,7 @@ from tests.life_cycle.application import TICK
 from tests.life_cycle.database import DAY, ORDERED, QUEUES
 from tests.life_cycle.model import LONGEST_POSTPONEMENT, Model
 from tests.life_cycle.records import Call, Code
-from tests.life_cycle.workflow import ERRORS, Definition, Plan, Step
+from tests.life_cycle.workflow import COMMITS, ERRORS, Definition, Plan, Step
 
 FEATURES = (
     *("limit", "steps", "expires", "unique", "after", "delay", "queues", "schedule", "failures", "slow tasks"),
@@ -73,7 +73,7 @@ class Choices(Random):
         if not steps and self.chance(0.7, "commits"):
             del options["atomic"]
             options["max_attempts"] = self.randint(1, 3)
-            return Definition(name, options, has_session=True, commits=True)
+            return Definition(name, options, has_session=True, commits=True, commits_early=self.chance(0.4))
         cleans_up = has_steps and self.chance(0.35, "workflows")
         return Definition(name, options, has_session=self.chance(0.6), steps=steps, cleans_up=cleans_up)
 
@@ -149,10 +149,10 @@ class Choices(Random):
     def plan(self, call: Call, token: int, model: Model, code: Code, *, is_calm: bool, may_cancel: bool) -> Plan:
         task, waits = call.task, [step for step in call.task.steps if step.kind == "wait_for"]
         plan = Plan(token, lists={step.name: self._list(call, step, model, code) for step in waits})
+        if task.commits:
+            plan = plan._replace(commits=COMMITS[: self.randint(0, len(COMMITS))], ends_with_commit=self.chance(0.4))
         if is_calm:
             return plan
-        if task.commits and self.chance(0.2):
-            return plan._replace(writes_again=True)
         if (waits or self.chance(0.7, "children")) and task.has_session and call.sent_by is None:
             known = [each for each in self._definitions if each.name in code.tasks]
             senders = [step for step in task.steps if step.kind == "run"]

@@ -29,7 +29,7 @@ _stores = qstore.Tasks(_metadata, queues=["default", "reports"], ordered_queues=
 EFFECTS = Table(
     "effects", _metadata, Column("id", Integer, primary_key=True), Column("ref", Text), Column("name", Text)
 )
-"""A task with a session adds a row in each step, and one at its end."""
+"""A task with a session adds a row in each step and before each commit, and one at its end."""
 
 REQUESTS = Table(
     "requests", _metadata, Column("number", Integer, primary_key=True), Column("owner", Text), Column("task", Text)

@@ -15,7 +15,7 @@ from tests.life_cycle.draining import LEASE
 from tests.life_cycle.records import Call, Code, Run, Signal
 from tests.life_cycle.replay import Replay
 from tests.life_cycle.rules import DOOMED, Rules
-from tests.life_cycle.workflow import RETRY_DELAY, Definition, Plan
+from tests.life_cycle.workflow import EARLY_COMMIT, RETRY_DELAY, Definition, Plan
 
 POSTPONEMENT, LONGEST_POSTPONEMENT = 5, 3600
 
@@ -193,6 +193,7 @@ class Model(Rules):
         if call.state == "dead":
             call.state, call.attempts, call.due, call.latest = "queued", 0, self.now, 0
             call.uncounted, call.has_lost_lease, call.has_extra_attempt = 0, False, False
+            call.has_committed = False
             for each in self.others_of_group(call):
                 each.was_overtaken |= each.id > call.id
                 each.may_replay_early |= each.id > call.id
@@ -294,7 +295,7 @@ class Model(Rules):
         """A worker has made a dead letter of a call without running it."""
         if call.task.name in code.tasks:
             assert call.has_lost_lease, f"{call} is dead without a run"
-            assert call.attempts >= call.last_attempt, f"{call} has attempts left"
+            assert call.has_committed or call.attempts >= call.last_attempt, f"{call} has attempts left"
         else:
             assert call.task.name not in self.paused_tasks, f"{call} is dead, although its task is paused"
             assert self.now >= call.unread_since + LONGEST_POSTPONEMENT, f"{call} was not postponed for an hour"
@@ -315,6 +316,7 @@ class Model(Rules):
         failed = [each for each in call.needs_success_of if each.outcome.state not in ("succeeded", "deleted")]
         assert not failed, f"{call} has started, although {failed} did not succeed"
         assert not self.is_superseded(call), f"{call} has started, but a newer call was sent"
+        assert not call.has_committed, f"{call} has started again after a committed write"
         assert arguments == {"number": 0, "owner": "ada"} | call.arguments, f"{call} has got {arguments}"
         if call.was_overtaken and attempt == 1:
             call.attempts = call.uncounted = 0
@@ -322,7 +324,12 @@ class Model(Rules):
         assert call.has_extra_attempt or attempt <= call.last_attempt, f"{call} has no attempts left"
         if call.is_cancelling and not call.is_undoing:
             call.is_undoing, call.uncounted = True, attempt - 1
-        assert is_last == (attempt >= call.last_attempt), f"the last attempt of {call} is {call.last_attempt}"
+        if call.task.commits_early:
+            call.has_committed = True
+            self.effects[call.ref, EARLY_COMMIT] += 1
+            assert is_last, f"{call} has committed a write, so this attempt is its last"
+        else:
+            assert is_last == (attempt >= call.last_attempt), f"the last attempt of {call} is {call.last_attempt}"
         for key in () if self.in_test else call.limits:
             self._check_turn(call, key)
             if not call.ignores_rate:
@@ -404,12 +411,11 @@ class Model(Rules):
 
     def _conclude(self, call: Call, plan: Plan, outcome: str, code: Code) -> None:
         call.was_rejected = outcome == "reject"
-        if outcome == "failed after commit":  # its committed write is stored, and the later ones are not
-            self.effects[call.ref, "end"] += 1
+        if outcome == "failed after commit":
             self._settle(call, "dead")
         elif outcome == "returned":
             call.result = plan.token
-            self.effects[call.ref, "end"] += call.task.has_session
+            self.effects[call.ref, "end"] += call.task.has_session and not plan.ends_with_commit
             self._settle(call, "succeeded")
             if plan.cancels:
                 owned = [other for other in self.calls.values() if other.arguments.get("owner", "ada") == plan.cancels]

@@ -110,6 +110,8 @@ class Call:
     failed_step: str | None = None
     """The step whose error has ended the last run."""
     result: int | None = None
+    has_committed: bool = False
+    """Its task has not chosen `atomic`, and has committed a write. Only a retry of its dead letter starts it again."""
     has_lost_lease: bool = False
     has_extra_attempt: bool = False
     """Old code has postponed the call after a lost lease, so the next worker does not see that it was lost."""

@@ -10,6 +10,7 @@ from sqlalchemy import Engine, select
 import qstore
 from qstore.explore.rows import steps
 from qstore.explore.rows.reading import Reader
+from qstore.queues.reasons import COMMITS_STORED
 from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES, effects_topic
 from tests.life_cycle.model import Model
 from tests.life_cycle.records import Call, Record
@@ -35,6 +36,7 @@ class Rows:
         self._check_messages(refs)
         self._check_leftovers(refs)
         self._check_trails()
+        self._check_commits()
 
     def check_due(self, call: Call) -> None:
         """The message of a delayed call has the time of the model, to a millisecond."""
@@ -72,12 +74,12 @@ class Rows:
 
     def check_end(self) -> None:
         """When all calls have ended: their effects, their results and the keys."""
-        with self._engine.connect() as connection:
-            assert Counter(map(tuple, connection.execute(select(EFFECTS.c.ref, EFFECTS.c.name)))) == self._model.effects
+        assert self._effects() == self._model.effects
         entries = effects_topic(self._tasks, self._engine).subscribe(after=0, wait=0)
         assert Counter(entry.value for entry in entries) == self._model.effects
         committing = [call for call in self._model.having("succeeded") if call.task.commits]
-        assert int(self._tasks.localkv(self._engine).get(AFTER_COMMIT) or 0) == len(committing)
+        last_transactions = sum(self._model.effects[call.ref, "end"] for call in committing)
+        assert int(self._tasks.localkv(self._engine).get(AFTER_COMMIT) or 0) == last_transactions
         for call in self._model.having("succeeded"):
             if "keep_result" in call.task.options:
                 assert self._tasks[call.task.name].result(self._engine, call.ref) == call.result
@@ -97,10 +99,21 @@ class Rows:
             is_forgotten = call.has_ended and _is_secret(call)
             if call.state != "dead":
                 assert status.arguments == (None if is_forgotten else call.arguments), f"{call}: {status}"
+            else:
+                assert (COMMITS_STORED in (status.error or "")) == call.has_committed, f"{call}: {status}"
             assert status.group == call.group, f"{call}: {status}"
             assert status.attempts == call.attempts or call.was_overtaken, f"{call}: {status}"
             assert status.waits_for is None or call.state == "queued", f"{call}: {status}"
         assert not found, "there are calls that nobody has sent"
+
+    def _check_commits(self) -> None:
+        """What a task has committed is visible while the task still runs, and stays however its call ends."""
+        if any(call.has_committed for call in self._model.calls.values()):
+            assert self._effects() == self._model.effects
+
+    def _effects(self) -> Counter[tuple[str, str]]:
+        with self._engine.connect() as connection:
+            return Counter((ref, name) for ref, name in connection.execute(select(EFFECTS.c.ref, EFFECTS.c.name)))
 
     def _check_trails(self) -> None:
         """Compare `tasks.steps` with the model, for the calls that have changed."""

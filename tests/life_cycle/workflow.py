@@ -14,6 +14,12 @@ RETRY_DELAY = 30
 AFTER_COMMIT = "after commit"
 """The key of a counter."""
 
+COMMITS = ("first commit", "second commit", "third commit")
+"""The names of the rows that a task can commit, one after the other."""
+
+EARLY_COMMIT = "early commit"
+"""The name of the row that a task commits before it waits for its plan."""
+
 ERRORS: dict[str, Callable[[str], Exception]] = {
     "error": OSError,
     "other error": ValueError,
@@ -53,7 +59,9 @@ class Definition:
     cleans_up: bool = False
     """Whether it has a step in `finally`."""
     commits: bool = False
-    """Whether it has not chosen `atomic`, commits its write, and then increments `AFTER_COMMIT` in its session."""
+    """Whether it has not chosen `atomic`, and commits rows. Its last transaction also increments `AFTER_COMMIT`."""
+    commits_early: bool = False
+    """Whether it begins with a commit, so that a cancellation or the end of its lease can follow a committed write."""
 
     @property
     def places(self) -> list[str]:
@@ -62,7 +70,8 @@ class Definition:
         runs = [step.name for step in self.steps if step.kind == "run"]
         undos = [f"undo:{step.name}" for step in self.steps if step.has_undo]
         cleanups = ["before cleanup", "cleanup"] * self.cleans_up
-        return [*runs * 4, *undos * 3, *alerts, *cleanups, *["after commit"] * 3 * self.commits, "end"]
+        commits = [*COMMITS, *(f"after {name}" for name in COMMITS)] * self.commits
+        return [*runs * 4, *undos * 3, *alerts, *cleanups, *commits, "end"]
 
 
 class Plan(NamedTuple):
@@ -70,7 +79,7 @@ class Plan(NamedTuple):
 
     `errors`: keys of `ERRORS`, by their place. `lists`: the refs for each `wait_for`.
     `cancels`: an owner whose calls the task cancels at its end. `children`: the task that a step sends, by its name.
-    `writes_again`: whether a task that commits adds a row after its commit.
+    `commits`: the rows that the task commits. `ends_with_commit`: whether it leaves no write to the worker's commit.
     `returns_children`: whether a step returns the ref of its child beside the token.
     """
 
@@ -79,7 +88,8 @@ class Plan(NamedTuple):
     lists: Mapping[str, Sequence[str]] = {}
     cancels: str | None = None
     children: Mapping[str, Definition] = {}
-    writes_again: bool = False
+    commits: Sequence[str] = ()
+    ends_with_commit: bool = False
     returns_children: bool = False
 
     def fail_at(self, place: str) -> None:
