@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 from sqlalchemy import create_engine, event, insert, select, text, update
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import qstore
 from qstore.calls.commit_marks import INTERRUPTED
@@ -369,6 +369,60 @@ def test_a_write_in_another_database_counts(app, tmp_path):
     assert marks == [True]
     assert app.notes() == ["mailed"]
     archive.dispose()
+
+
+def test_a_commit_counts_what_close_has_stored_in_another_database(app, tmp_path):
+    archive = create_engine(f"sqlite:///{tmp_path}/archive.sqlite")
+    Note.metadata.create_all(archive)
+    app.sessions = sessionmaker(app.engine, binds={Note: archive})
+
+    def close_and_commit(session):
+        close(session)
+        session.commit()
+
+    assert state_after_worker(app, define(app, close_and_commit)) == "dead"
+    archive.dispose()
+
+
+@mysql_in_ci("app")
+def test_the_commit_of_a_second_session_counts(app, caplog):
+    scoped = scoped_session(app.sessions)
+    marks = []
+
+    def commit_in_second_session(_session):
+        scoped.remove()
+        commit(scoped())
+        marks.append(app.waiting()[0].payload.get("committed"))
+
+    call = define(app, commit_in_second_session).send(app.engine)
+    app.tasks.worker(scoped).drain()
+
+    assert state_of(app, call) == "dead"
+    assert marks == [True]
+    assert app.notes() == ["mailed"]
+    assert "second session" not in caplog.text
+
+
+@only_sqlite
+def test_ddl_counts_as_a_write(app):
+    def create_table(session):
+        session.execute(text("CREATE TABLE copies AS SELECT * FROM notes"))
+        session.commit()
+
+    mail = define(app, create_table)
+    assert after_drain(app, mail)["state"] == "dead"
+    assert state_after_worker(app, mail) == "dead"
+
+
+def test_a_commit_expires_the_objects_in_a_test_too(app):
+    def commit_and_read(session):
+        session.add(note := Note(text="mailed"))
+        session.flush()
+        session.execute(text("UPDATE notes SET text = 'changed'"))
+        session.commit()
+        raise OSError(note.text)
+
+    assert str(after_drain(app, define(app, commit_and_read))["error"]) == "changed"
 
 
 def test_a_lock_on_a_row_counts_in_a_test_as_in_a_worker(app):

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from qstore.backends import commit_writes
 from qstore.backends.identity import Identity
-from qstore.backends.writes import SavepointWrites
+from qstore.backends.writes import SavepointWrites, count_writes
 from qstore.tasks.current import CurrentMessage, set_last_attempt
 from qstore.tasks.testing.savepoints import Savepoints
 from qstore.worker.commit_rules import CommitRefused, CommitRules, TransactionOfAround
@@ -65,7 +65,7 @@ class CommittingSavepoints(Savepoints):
 
     @override
     def start_task(self) -> None:
-        of_around = TransactionOfAround(self._session, lambda: [self._connection]) if self._writes else None
+        of_around = TransactionOfAround(self._session, lambda: list(self._writes)) if self._writes else None
         self._rules = CommitRules(self._session, lambda: cast("Identity", self._identity), of_around)
 
     @override
@@ -103,6 +103,8 @@ class CommittingSavepoints(Savepoints):
             rules.note_commit()
             self._end_real_transaction()
             self._locks.release_kept()
+            if self._session.expire_on_commit:  # the end of a savepoint expires nothing
+                self._session.expire_all()
         self._begin_next()
         if listener_error is not None:
             raise listener_error
@@ -163,6 +165,7 @@ class CommittingSavepoints(Savepoints):
     def _track(self, _session: Session, _transaction: SessionTransaction, connection: Connection) -> None:
         if connection not in self._writes:
             self._writes[connection] = SavepointWrites(connection)
+            count_writes(connection)
 
     def _forget_connections(self) -> None:
         while self._writes:

@@ -129,8 +129,9 @@ def run_call(
                         call.set_result(value)
                     locks.refuse_lost(None)
                     savepoints.commit_after_task()
-                queue.delete(stored.id)
-                call.succeed(stores, stored_for=STORED_FOR)
+                with savepoints.as_worker():
+                    queue.delete(stored.id)
+                    call.succeed(stores, stored_for=STORED_FOR)
                 savepoints.commit_for_worker()
     return True
 
@@ -188,9 +189,10 @@ def _dead_after_commit(call: RunningCall, savepoints: Savepoints, payload: bytes
             raise
         stored = call.stored
         savepoints.keep_commits()
-        if savepoints.has_committed:
-            CommitMarks(call.stores).mark(stored.queue, stored.id, payload)
-        _bury(call.stores, stored, reason)
+        with savepoints.as_worker():
+            if savepoints.has_committed:
+                CommitMarks(call.stores).mark(stored.queue, stored.id, payload)
+            _bury(call.stores, stored, reason)
         savepoints.commit_for_worker()
         if refusal is not None:  # a test expects an Exception
             raise QstoreError(reason) from error

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import override
+from typing import Any, override
 
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session, SessionTransaction
@@ -23,6 +23,7 @@ from qstore.worker.commit_rules import NO_MARK, CommitRefused, CommitRules, Tran
 from qstore.worker.outcomes import LeaseLost
 from qstore.worker.sessions.atomic import AtomicSession
 from qstore.worker.sessions.kept_locks import KeptLocks
+from qstore.worker.sessions.ordinary import OrdinarySession
 from qstore.worker.sessions.roots import RealCommit, TakenConnection
 
 
@@ -39,6 +40,9 @@ class CommittingSession(AtomicSession):
     """Whether the current transaction of the session has begun a real commit."""
     _elsewhere: tuple[Writes, ...] = ()
     """The writes of the current transaction in the other databases of `binds=`."""
+    _has_closed_elsewhere = False
+    """Whether `close()` has committed such a write. The handler's next commit then counts as that of a write."""
+    _second_sessions: tuple[OrdinarySession, ...] = ()
     _first_write: FirstWrite | None = None
     _reads: tuple[PlainReads, ...] = ()
     """After a committed write: the statements of the open roots on a server."""
@@ -54,6 +58,17 @@ class CommittingSession(AtomicSession):
         if self._connections:
             of_around = TransactionOfAround(self._session, self.counted_connections)
             self._rules = CommitRules(self._session, self._lease.identity, of_around)
+
+    def mark_commits_of(self, second: Any) -> bool:
+        """Let the commits of a second session of a scoped session mark the call too. False for a plain handler."""
+        mark = self._delivery.job.commit_mark()
+        if mark is None:
+            return False
+        gaps = self._write_lock.gaps
+        tracked = OrdinarySession(second, self._engine, self._delivery, self._lease, gaps, locks_first=False)
+        tracked.check_commit = mark
+        self._second_sessions += (tracked,)
+        return True
 
     def _before_commit(self) -> None:
         """After the application's listeners of `before_commit`, make the handler's commit a real one."""
@@ -75,13 +90,17 @@ class CommittingSession(AtomicSession):
         self._write_pending()
         examined = {taken.connection: rules.examine(taken.writes) for taken in self._connections.values()}
         has_written = any(state.has_written for state in examined.values())
-        if has_written or any(writes.exist() for writes in self._elsewhere):
+        has_locked_for_write = self._first_write is not None and self.holds_write_lock
+        if has_written or has_locked_for_write or self._has_written_elsewhere():
             taken = self._checked_connection()
             state = examined.get(taken.connection)
             self._renew_and_mark(rules, taken.connection, state and state.settings)
-            self._commit_first(taken, self._note_stored)
+            self._commit_first(taken, self._delivery.note_commit)
         elif self._connections:
             self._commit_first(self._checked_connection(), lambda: None)
+
+    def _has_written_elsewhere(self) -> bool:
+        return self._has_closed_elsewhere or any(writes.exist() for writes in self._elsewhere)
 
     def _renew_and_mark(self, rules: CommitRules, connection: Connection, settings: TransactionSettings | None) -> None:
         delivery = self._delivery
@@ -93,10 +112,6 @@ class CommittingSession(AtomicSession):
         if self.locks is not None:
             self.locks.refuse_lost(self._engine if self.holds_write_lock else None)
         self._lease.renew(delivery, connection, mark, settings)
-
-    def _note_stored(self) -> None:
-        self._delivery.note_commit()
-        self._delivery.job.note_final_commit()
 
     def _commit_first(self, taken: TakenConnection, note_stored: Callable[[], None]) -> None:
         """Let the session's commit begin with this root. Otherwise, a crash could store a write without the mark."""
@@ -114,6 +129,7 @@ class CommittingSession(AtomicSession):
         if not self._is_committing or self._rules is None:
             return
         self.has_real_commit = True
+        self._has_closed_elsewhere = False
         self._rules.note_commit()
         self._release(*self._connections)
         if self.locks is not None:
@@ -140,8 +156,9 @@ class CommittingSession(AtomicSession):
 
     @override
     def _keep_changes(self, session: Session) -> None:
+        session.flush()
+        self._has_closed_elsewhere = self._has_written_elsewhere()
         if self._rules is not None and self._rules.of_around is not None:
-            session.flush()
             self._rules.of_around.note_close()
         self._is_closing = True
         try:
@@ -160,6 +177,8 @@ class CommittingSession(AtomicSession):
         """After a committed write, let a read take no write lock, as for an attribute that is loaded again."""
         if not self._delivery.has_committed:
             super()._begin_root(connection)
+            if self.holds_write_lock:
+                self._connections[connection.engine].writes.watch_schema()
         elif self._backend.has_write_lock:
             self._first_write = FirstWrite(connection, partial(self._take_write_lock, connection))
         else:
@@ -185,7 +204,7 @@ class CommittingSession(AtomicSession):
         try:
             return any(taken.writes.exist() for taken in self._connections.values())
         except (*ERRORS, OSError):
-            if all(reads.are_all_statements for reads in self._reads):
+            if len(self._reads) == len(self._connections) and all(reads.are_all_statements for reads in self._reads):
                 return False
             raise
 
@@ -198,6 +217,10 @@ class CommittingSession(AtomicSession):
     @override
     def detach(self) -> None:
         super().detach()
+        for second in self._second_sessions:
+            second.detach()
+        self._second_sessions = ()
+        if self._first_write is not None:
+            self._first_write.end()
         if self._rules is not None:
             self._rules.end()
-            self._forget_statements()
