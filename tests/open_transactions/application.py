@@ -21,7 +21,7 @@ QUEUES = ("plain", "ordered")
 TEXT = String(100)
 LEASE = 12
 PATIENCE = 60
-THREADS = 20
+THREADS = 24
 """For each queue. A touched call keeps its thread while it commits, so there are more threads than such calls."""
 
 
@@ -201,6 +201,11 @@ class Run:
 
     async def take_effect(self):
         await _result(self._insert())
+
+    async def commit_effect(self):
+        await self.take_effect()
+        await _result(self.session.commit())
+        self.has_effect = True
 
     async def take_effect_in_step(self):
         def effect():

@@ -49,6 +49,16 @@ async def step_meanwhile(run):
     await run.take_effect_in_step()
 
 
+async def commit_meanwhile(run):
+    await run.wait(run.app.has_written)
+    await run.commit_effect()
+
+
+async def succeed_after_commit(run):
+    await run.commit_effect()
+    await run.wait(run.app.has_written)
+
+
 async def park_meanwhile(run):
     await run.wait(run.app.has_written)
     await run.step("sleep", "sleep", 0.5)
@@ -78,6 +88,10 @@ def with_undo(script):
 
 def has_booked(app, call):
     return any(step.finished_at for step in app.tasks.steps(app.engine, call.ref))
+
+
+def has_committed(app, call):
+    return (call.name, "old") in app.committed_effects()
 
 
 def is_dead(app, call):
@@ -137,6 +151,8 @@ STATES = {
     "succeeding": State(succeed_meanwhile, has_started),
     "succeeding without a session": State(succeed_meanwhile, has_started, "bare"),
     "failing": State(fail_meanwhile, has_started, runs=2),
+    "committing": State(commit_meanwhile, has_started),
+    "succeeding after a commit": State(succeed_after_commit, has_committed),
     "ending a step": State(step_meanwhile, has_started, "workflow"),
     "parking": State(park_meanwhile, has_started, "workflow", runs=None),
     "delayed in a step": State(retry_step_later, has_failed, "workflow", runs=2, free=retry),
@@ -154,6 +170,8 @@ DEAD = frozenset({"dead", "undone"})
 DELAYED = frozenset({"delayed", "delayed in a step"})
 WAITING = frozenset({"waiting", "waiting with an undo"})
 WITH_UNDO = frozenset({"waiting with an undo", "succeeding with an undo"})
+COMMITTED = frozenset({"succeeding after a commit"})
+"""States in which the effect of a call is stored, so that it stays however the call ends."""
 
 RESTING = (*DEAD, *DELAYED, *WAITING, "sleeping", "ready")
 """States that need no running worker. The transaction touches these calls before the worker starts."""

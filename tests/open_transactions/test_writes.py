@@ -15,7 +15,16 @@ from qstore import StoreBusy
 from qstore.tasks.sending.deduplication import key_of
 from tests.open_transactions.application import LEASE, QUEUES, Application, until
 from tests.open_transactions.cases import cases
-from tests.open_transactions.states import RESTING, STATES, WITH_UNDO, has_started, is_parked, signal, succeed_meanwhile
+from tests.open_transactions.states import (
+    COMMITTED,
+    RESTING,
+    STATES,
+    WITH_UNDO,
+    has_started,
+    is_parked,
+    signal,
+    succeed_meanwhile,
+)
 from tests.open_transactions.writes import WRITES, Write
 from tests.support.databases import empty_database
 
@@ -195,7 +204,8 @@ def expected_effects(calls, write):
     effects = Counter()
     for call in calls:
         if STATES[call.state].task != "bare":
-            effects[call.name, "new" if call.state in write.replaces else "old"] += end_of(call, write) == "succeeded"
+            has_effect = end_of(call, write) == "succeeded" or call.state in COMMITTED
+            effects[call.name, "new" if call.state in write.replaces else "old"] += has_effect
             effects[call.name, "new"] += call.state in write.adds
         is_undone = call.state == "undone" or (call.state in WITH_UNDO and call.state in write.cancels)
         effects[call.name, "undone"] += is_undone

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 import qstore
-from tests.open_transactions.states import DEAD, DELAYED, RESTING, STATES, WAITING, WITH_UNDO
+from tests.open_transactions.states import COMMITTED, DEAD, DELAYED, RESTING, STATES, WAITING, WITH_UNDO
 
 ALL = frozenset(STATES)
 WITH_KEY = frozenset({"ready", "limited", "paused", "later in its group"})
@@ -169,7 +169,9 @@ WRITES = {
         replaces=WITH_KEY,
     ),
     "delete": Write(on_queue(lambda store, ids: list(map(store.delete, ids))), deletes=ALL - DEAD),
-    "release": Write(on_queue(lambda store, ids: list(map(store.release, ids))), ends_leases=True, frees=DELAYED),
+    "release": Write(
+        on_queue(lambda store, ids: list(map(store.release, ids))), ends_leases=True, frees=DELAYED, kills=COMMITTED
+    ),
     "make_due": Write(on_queue(lambda store, ids: store.make_due(ids)), frees=DELAYED),
     "redrive": Write(on_queue(lambda store, ids: store.redrive(ids)), frees={"dead"}, misses=ALL - DEAD),
     "delete_dead_letters": Write(
