@@ -2,18 +2,26 @@
 
 No database keeps the result of an expression for its next use in the same row. So each conversion validates the
 document only once. SQLite and PostgreSQL 16 or later then read a value of the usual type from the unchecked text.
+
+This SQL is stored in the indexes of applications, and a query uses an index only if its SQL is the same. An index
+takes no parameter, no subquery, and on PostgreSQL only immutable functions.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from sqlalchemy import BigInteger, BinaryExpression, Double, Text, cast, literal
+from sqlalchemy import BigInteger, BinaryExpression, Boolean, Double, Numeric, Text, cast, type_coerce
+from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.sql.compiler import SQLCompiler
+from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import NullType
 
+from qstore.compat.sqlalchemy.compilers import Inline
 from qstore.orm import mysql
 from qstore.orm.documents import NUMBER, in_form, since_16
 from qstore.orm.functions import Function, Sql, define
+from qstore.orm.paths import InlineSubscript
 
 _HIGHEST = 2**63 - 1
 
@@ -52,8 +60,8 @@ _text = define(
     mysql.exact(f"json_unquote({mysql.if_matches(_ON_MYSQL, '(?s)(?!null$).*')})"),
 )
 
-_IF_INTEGER = f"""(SELECT CASE WHEN CAST(CAST(v AS INTEGER) AS TEXT) = v THEN CAST(v AS INTEGER) END
-    FROM (SELECT CAST({_ON_SQLITE} AS TEXT) AS v))"""  # noqa: S608  constants
+_IF_INTEGER = f"""CASE CAST(CAST({_ON_SQLITE} AS INTEGER) AS TEXT) WHEN CAST({_ON_SQLITE} AS TEXT)
+    THEN CAST({_ON_SQLITE} AS INTEGER) END"""
 _integer = define(
     BigInteger(),
     # A cast turns a longer integer into the highest or the lowest one.
@@ -63,11 +71,12 @@ _integer = define(
     f"CAST({mysql.if_matches(_MATCH_ON_MYSQL, _INTEGER)} AS SIGNED)",
 )
 
-_IF_NUMBER = f"""(SELECT CASE WHEN json_valid(v) THEN CASE WHEN json_type(v) IN ('integer', 'real') THEN v END END
-    FROM (SELECT {_ON_SQLITE} AS v))"""  # noqa: S608  constants
+_IF_NUMBER = f"""CASE WHEN json_valid({_ON_SQLITE}) THEN
+    CASE WHEN json_type({_ON_SQLITE}) IN ('integer', 'real') THEN {_ON_SQLITE} END END"""
 _REAL = f"""CAST(CASE json_type(<0>, <1>)
     WHEN 'integer' THEN {_ON_SQLITE} WHEN 'real' THEN {_ON_SQLITE} WHEN 'text' THEN {_IF_NUMBER} END AS REAL)"""
-_NUMERIC = f"CAST(substring(<3> FROM '^{NUMBER}$') AS numeric)"
+# A text that is too long for the type numeric loses the semicolon, and so does not match.
+_NUMERIC = f"CAST(substring(left((<3>) || ';', 15000) FROM '^{NUMBER}(?=;$)') AS numeric)"
 _number = define(
     NullType(),
     _below(_REAL, "1e308", "min", "max"),
@@ -92,9 +101,16 @@ def _shortcut(result: Text | BigInteger | Double[float], is_usual: str, usual: s
 
 _SOURCE = "CAST(<1> AS text)"
 _quick_text = _shortcut(Text(), f"starts_with({_SOURCE}, '\"')", "<2> #>> '{}'")
-_quick_integer = _shortcut(BigInteger(), f"pg_input_is_valid({_SOURCE}, 'bigint')", "CAST(CAST(<2> AS text) AS bigint)")
-# A number that fits into float4 is far from the limits of float8.
-_quick_float = _shortcut(Double(), f"pg_input_is_valid({_SOURCE}, 'float4')", "CAST(CAST(<2> AS text) AS float8)")
+_quick_integer = _shortcut(BigInteger(), f"{_SOURCE} ~ '^({_INTEGER}|-0)$'", "CAST(CAST(<2> AS text) AS bigint)")
+# A number of at most 30 characters without an exponent is far from the limits of float8.
+_IS_SHORT_NUMBER = f"starts_with('{'0' * 30}', translate({_SOURCE}, '123456789-.', '{'0' * 11}'))"
+_quick_float = _shortcut(Double(), _IS_SHORT_NUMBER, "CAST(CAST(<2> AS text) AS float8)")
+
+_boolean = define(
+    Boolean(),
+    "CASE <0> WHEN 'true' THEN 1 WHEN 'false' THEN 0 END",
+    "CASE <0> WHEN 'true' THEN true WHEN 'false' THEN false END",
+)
 
 _text_on_postgresql = define(Text(), "<0> #>> '{}'")
 _quick_source = define(Text(), "<0>", since_16("<1> #>> '{}'", "<0>"))
@@ -110,24 +126,89 @@ class Field(NamedTuple):
     text: Sql
 
 
+class _Digits(Inline[int]):
+    """A number of digits as a literal. An `Index` would take a `literal_column` for its column, and lack a table."""
+
+    inherit_cache = True
+
+
+@compiles(_Digits)
+def _compile_digits(element: _Digits, _compiler: SQLCompiler, **_: Any) -> str:
+    return f"{element.value:d}"
+
+
+class Conversion(FunctionElement[Any]):
+    """The result of a method such as `as_integer`. It keeps the JSON, the method and its arguments."""
+
+    inherit_cache = True
+    name = "value"
+
+    def __init__(self, result: Sql, json: Sql, method: str, *arguments: int) -> None:
+        super().__init__(result, json)
+        self.type = result.type
+        self.method = method
+        self.arguments = arguments
+
+    @property
+    def result(self) -> Sql:
+        """The SQL that converts."""
+        return self.clauses.clauses[0]
+
+    @property
+    def json(self) -> Sql:
+        """The value before the conversion."""
+        return self.clauses.clauses[1]
+
+
+_AFFINITIES = {
+    "as_string": "TEXT",
+    "as_integer": "INTEGER",
+    "as_boolean": "INTEGER",
+    "as_float": "REAL",
+    "as_numeric": "REAL",
+}
+
+
+@compiles(Conversion)
+def _compile(element: Conversion, compiler: SQLCompiler, **options: Any) -> str:
+    return compiler.process(element.result, **options)
+
+
+@compiles(Conversion, "sqlite")
+def _compile_for_sqlite(element: Conversion, compiler: SQLCompiler, **options: Any) -> str:
+    """SQLite joins through an index only if it has the affinity of the other column. Only a cast gives it one."""
+    return f"CAST({compiler.process(element.result, **options)} AS {_AFFINITIES[element.method]})"
+
+
 def as_text(value: Sql) -> Sql:
     """Return a string as it is, and any other value as its JSON."""
-    return _with_shortcut(_quick_text, _text(*_field(value)), value)
+    return Conversion(_as_text(value), value, "as_string")
+
+
+def as_boolean(value: Sql) -> Sql:
+    """Return `true` or `false`, also if it is stored as a text."""
+    return Conversion(_boolean(_as_text(value)), value, "as_boolean")
 
 
 def as_integer(value: Sql) -> Sql:
     """Return an integer of at most 64 bits, also if it is stored as a text."""
-    return _with_shortcut(_quick_integer, _integer(*_field(value)), value)
+    return Conversion(_with_shortcut(_quick_integer, _integer(*_field(value)), value), value, "as_integer")
 
 
 def as_float(value: Sql) -> Sql:
     """Return a number below 1e308, also if it is stored as a text."""
-    return _with_shortcut(_quick_float, cast(_as_number(value), Double), value)
+    return Conversion(_with_shortcut(_quick_float, cast(_as_number(value), Double), value), value, "as_float")
 
 
-def as_rounded(value: Sql, precision: int, scale: int) -> Sql:
+def as_rounded(value: Sql, precision: int, scale: int, *, asdecimal: bool) -> Sql:
     """Return a number that has at most `precision` digits when it is rounded to `scale` digits after the point."""
-    return _rounded(_as_number(value), precision - scale, scale)
+    rounded = _rounded(_as_number(value), _Digits(precision - scale), _Digits(scale))
+    numeric = Numeric(precision, scale, asdecimal=asdecimal)  # type: ignore[call-overload,unused-ignore]  # some versions of SQLAlchemy take only a literal `asdecimal`
+    return Conversion(type_coerce(rounded, numeric), value, "as_numeric", precision, scale)
+
+
+def _as_text(value: Sql) -> Sql:
+    return _with_shortcut(_quick_text, _text(*_field(value)), value)
 
 
 def _as_number(value: Sql) -> Sql:
@@ -139,9 +220,11 @@ def _as_number(value: Sql) -> Sql:
 
 
 def _field(value: Sql) -> Field:
-    parent, path = (value.left, value.right) if isinstance(value, BinaryExpression) else (value, literal("$"))
+    parent, path = (value.left, value.right) if isinstance(value, BinaryExpression) else (value, InlineSubscript(()))
     unchecked = in_form(parent, "unchecked")
-    return Field(parent, path, parent if unchecked is None else unchecked, _text_on_postgresql(value))
+    indexable = in_form(value, "indexable")
+    text = _text_on_postgresql(value if indexable is None else indexable)
+    return Field(parent, path, parent if unchecked is None else unchecked, text)
 
 
 def _with_shortcut(shortcut: Function, general: Sql, value: Sql) -> Sql:

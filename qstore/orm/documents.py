@@ -6,17 +6,19 @@ from collections.abc import Callable
 from functools import reduce
 from typing import Any, Literal
 
-from sqlalchemy import BinaryExpression, Grouping, Label, Text, TypeCoerce, case, literal_column
+from sqlalchemy import BinaryExpression, BindParameter, Grouping, Label, TypeCoerce, case
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.types import NullType
 
 from qstore.orm import mysql
 from qstore.orm.functions import Function, Sql, define
+from qstore.orm.paths import InlineSubscript, Subscript, is_subscript
 
 _DEEPEST = 24
 _HEX = "[0-9a-fA-F]"
 _ESCAPE = rf'\\["/bfnrt]|\\u(?![dD][89a-fA-F]){_HEX}{{4}}|\\u[dD][89abAB]{_HEX}{{2}}\\u[dD][c-fC-F]{_HEX}{{2}}'
 _STRING = rf'"(?:[^"\\\x01-\x1f]|{_ESCAPE})*"'
+_ANY_STRING = r'"(?:[^"\\]|\\.)*"'
 # The 0 comes last, because SQLAlchemy's `text` would take `(?:0` for a parameter.
 NUMBER = r"-?(?:[1-9][0-9]*|0)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]{1,3})?"
 _SCALAR = f"{NUMBER}|true|false|null"
@@ -43,27 +45,45 @@ def _matches_grammar() -> str:
     return f"{_WITHOUT_NUL} ~ '{_USUAL}' OR (<0> !~ '[\\x01\\x02]' AND {reduced} IN (chr(1), chr(2)))"
 
 
-_JSONB = f"CASE WHEN pg_input_is_valid({_WITHOUT_NUL}, 'jsonb') THEN CAST({_WITHOUT_NUL} AS jsonb) END"
-_JSONB_BEFORE_16 = f"CASE WHEN {_matches_grammar()} THEN CAST({_WITHOUT_NUL} AS jsonb) END"
+def _has_digits(count: int) -> str:
+    """Return a condition for JSON with a number that has so many digits in a row."""
+    zeros = f"translate(regexp_replace(<0>, '{_ANY_STRING}', '', 'g'), '123456789', '000000000')"
+    return f"octet_length(<0>) >= {count} AND strpos({zeros}, repeat('0', {count})) > 0"
 
-document = define(
-    NullType(), "CASE WHEN json_valid(<0>) THEN <0> END", since_16(_JSONB, _JSONB_BEFORE_16), mysql.document("<0>")
-)
+
+# The type jsonb refuses half a surrogate pair, and a number with more than 16,383 digits after the point.
+_HALF_A_PAIR = r"\\u[dD][89abAB]..(?!\\u[dD][c-fC-F])|(?<!\\u[dD][89abAB]..)\\u[dD][c-fC-F]"
+_LONG_EXPONENT = "[0-9][eE][-+]?0*[1-9][0-9]{4}"
+_AS_JSONB = f"CAST({_WITHOUT_NUL} AS jsonb)"
+_JSONB = f"CASE WHEN pg_input_is_valid({_WITHOUT_NUL}, 'jsonb') THEN {_AS_JSONB} END"
+_IMMUTABLE_JSONB = f"""CASE WHEN <0> IS NOT JSON OR {_has_digits(6_000)} THEN NULL
+    WHEN <0> ~ '\\\\u[dD]|{_LONG_EXPONENT}' AND ({_WITHOUT_NUL} ~ '{_HALF_A_PAIR}'
+        OR regexp_replace(<0>, '{_ANY_STRING}', '', 'g') ~ '{_LONG_EXPONENT}') THEN NULL
+    ELSE {_AS_JSONB} END"""
+_JSONB_BEFORE_16 = f"CASE WHEN {_has_digits(15_000)} THEN NULL WHEN {_matches_grammar()} THEN {_AS_JSONB} END"
+
+_ON_SQLITE = "CASE WHEN json_valid(<0>) THEN <0> END"
+
+document = define(NullType(), _ON_SQLITE, since_16(_JSONB, _JSONB_BEFORE_16), mysql.document("<0>"))
 """Parses a text as JSON, or gives NULL."""
 
+# An index takes only immutable functions. That excludes `pg_input_is_valid`, `to_json` and `to_jsonb`.
+_indexable = define(NullType(), _ON_SQLITE, since_16(_IMMUTABLE_JSONB, _JSONB_BEFORE_16), mysql.document("<0>"))
+_string = define(NullType(), "json_quote(<0>)", "jsonb_object(ARRAY['v', <0>]) -> 'v'")
+_quick_string = define(NullType(), "json_quote(<0>)", "json_object(ARRAY['v', <0>]) -> 'v'")
+
 # PostgreSQL's type json builds no tree, and so is quicker than jsonb. But its operators fail at some `\u` escapes.
-_IF_ESCAPED = rf"CASE WHEN strpos(<0>, '\u') > 0 THEN CAST({_JSONB} AS json)"
+_IF_ESCAPED = rf"CASE WHEN strpos(<0>, '\u') > 0 THEN CAST({_IMMUTABLE_JSONB} AS json)"
 
 _quick = define(NullType(), f"{_IF_ESCAPED} WHEN <0> IS JSON THEN CAST(<0> AS json) END")
 _unchecked = define(NullType(), "<0>", f"{_IF_ESCAPED} ELSE CAST(<0> AS json) END")
 
-_string = define(NullType(), "json_quote(<0>)", "to_jsonb(<0>)")
-_quick_string = define(NullType(), "json_quote(<0>)", "to_json(<0>)")
+_by_type = define(NullType(), "CASE <0> WHEN 'json' THEN <1> WHEN 'text' THEN <2> END")
 
 _Stored: Any = define(NullType(), "<0>")
 """The `document` of a stored text. Its further arguments are its other forms, for `in_form`."""
 
-type Form = Literal["quick", "unchecked"]
+type Form = Literal["indexable", "quick", "unchecked"]
 """`quick` is only for PostgreSQL 16 and later. `unchecked` fails unless the text is valid JSON."""
 
 
@@ -74,13 +94,9 @@ def stored_json(text: Sql, payload_type: Sql | None = None, *, only_if: Sql | No
     """
 
     def parsed(parse: Function, quote: Function) -> Sql:
-        if payload_type is None:
-            return parse(text)
-        is_json = literal_column("'json'", Text)
-        is_text = literal_column("'text'", Text)
-        return case((is_json, parse(text)), (is_text, quote(text)), value=payload_type)
+        return parse(text) if payload_type is None else _by_type(payload_type, parse(text), quote(text))
 
-    checked = [parsed(document, _string), parsed(_quick, _quick_string)]
+    checked = [parsed(document, _string), parsed(_indexable, _string), parsed(_quick, _quick_string)]
     if only_if is not None:
         checked = [case((only_if, form)) for form in checked]
     json: Sql = _Stored(*checked, parsed(_unchecked, _quick_string))
@@ -89,16 +105,33 @@ def stored_json(text: Sql, payload_type: Sql | None = None, *, only_if: Sql | No
 
 def in_form(json: object, form: Form) -> Sql | None:
     """Return a `stored_json`, or a value in it, in another form. None for other JSON, such as a subquery's column."""
-    match json:
-        case BinaryExpression():
-            parent = in_form(json.left, form)
-            return None if parent is None else BinaryExpression(parent, json.right, json.operator, type_=json.type)
-        case Label() | Grouping():
-            return in_form(json.element, form)
-        case TypeCoerce():
-            return in_form(json.clause, form)
-        case _Stored():
-            _, quick, unchecked = json.clauses
-            chosen: Sql = quick if form == "quick" else unchecked
+    match _unwrapped(json):
+        case BinaryExpression() as value:
+            parent = in_form(value.left, form)
+            return None if parent is None else BinaryExpression(parent, value.right, value.operator, type_=value.type)
+        case _Stored() as stored:
+            _, indexable, quick, unchecked = stored.clauses
+            chosen: Sql = {"indexable": indexable, "quick": quick, "unchecked": unchecked}[form]
             return chosen
     return None
+
+
+def path_of(json: object) -> tuple[Subscript, ...] | None:
+    """Return the subscripts that lead from a `stored_json` to a value. None for other JSON, or a computed path."""
+    match _unwrapped(json):
+        case BinaryExpression(left=parent, right=InlineSubscript() | BindParameter() as last):
+            path = path_of(parent)
+            return (*path, last.value) if path is not None and is_subscript(last.value) else None
+        case _Stored():
+            return ()
+    return None
+
+
+def _unwrapped(json: object) -> object:
+    """Return an expression without its labels, parentheses and changes of the Python type."""
+    match json:
+        case Label() | Grouping():
+            return _unwrapped(json.element)
+        case TypeCoerce():
+            return _unwrapped(json.clause)
+    return json

@@ -19,7 +19,8 @@ def document(text: str) -> str:
 
     Beyond 100 levels, MySQL's `json_valid` raises an error. So a text that closes many levels at once is not parsed.
     """
-    is_deep = f"instr(replace(CAST({text} AS BINARY), x'7d', x'5d'), repeat(x'5d', 50)) > 0"
+    # An index stores `instr` as `locate`, and then does not match the query.
+    is_deep = f"locate(repeat(x'5d', 50), replace(CAST({text} AS BINARY), x'7d', x'5d')) > 0"
     # Only MariaDB runs these comments. They turn each fault into one that it notices.
     checked = f"/*M! regexp_replace( */ {text} /*M! , _utf8mb4 x'{_FAULTS.encode().hex()}', '!') */"
     return f"CASE WHEN {is_deep} THEN NULL WHEN json_valid({checked}) THEN {text} END"

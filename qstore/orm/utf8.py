@@ -27,7 +27,7 @@ _ON_SQLITE = """instr(CAST(<0> AS BLOB), x'00') = 0
 
 # MariaDB also converts surrogates, which the driver cannot decode. Only MariaDB runs the comment.
 _SURROGATE = b"\xed[\xa0-\xbf]"
-_ON_MYSQL = f"""CAST(CONVERT(<0> USING utf8mb4) AS BINARY) = <0> AND instr(<0>, x'00') = 0
+_ON_MYSQL = f"""CAST(CONVERT(<0> USING utf8mb4) AS BINARY) = <0> AND locate(x'00', <0>) = 0
     /*M! AND <0> NOT REGEXP _binary x'{_SURROGATE.hex()}' */"""
 
 is_text = define(Boolean(), _ON_SQLITE, _ON_POSTGRESQL, _ON_MYSQL)

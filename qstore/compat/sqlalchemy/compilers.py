@@ -1,0 +1,21 @@
+"""What a custom SQL element needs from the compiler and its cache."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Any
+
+from sqlalchemy import ColumnElement
+from sqlalchemy.sql.visitors import InternalTraversal
+
+
+class Inline[T: Hashable](ColumnElement[Any]):
+    """An element whose value is written into the SQL, and so belongs to the cache key of its statement.
+
+    A parameter with `literal_execute` would do the same, but `executemany` refuses it.
+    """
+
+    _traverse_internals = [("value", InternalTraversal.dp_plain_obj)]  # noqa: RUF012  as in SQLAlchemy
+
+    def __init__(self, value: T) -> None:
+        self.value = value

@@ -1,0 +1,77 @@
+"""The path of a field in JSON. It is written into the SQL, because no database matches a parameter with an index."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, TypeIs
+
+from sqlalchemy import Text
+from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.sql.compiler import SQLCompiler
+
+from qstore.compat.sqlalchemy.compilers import Inline
+from qstore.formats.naming import MYSQL
+
+type Key = str | int
+type Subscript = Key | tuple[Key, ...]
+"""What stands in one pair of brackets: `payload["items"]`, `payload[0]` or `payload["items", 0]`."""
+
+# SQLAlchemy and the drivers find their placeholders by `%` and `[`, also in a literal. The versions of SQLAlchemy
+# escape `"` and `\` differently.
+_SPECIAL = re.compile(r'[%["\\]')
+
+
+class InlineSubscript(Inline[Subscript]):
+    """A subscript as a literal."""
+
+    inherit_cache = True
+
+
+def keys_of(subscript: Subscript) -> tuple[Key, ...]:
+    """Return the names and positions in a subscript."""
+    return subscript if isinstance(subscript, tuple) else (subscript,)
+
+
+def is_subscript(value: object) -> TypeIs[Subscript]:
+    """Whether a value consists of names and positions, and not of SQL expressions."""
+    keys = value if isinstance(value, tuple) else (value,)
+    return all(type(key) in (str, int) for key in keys)
+
+
+def can_be_inline(subscript: Subscript) -> bool:
+    """Whether a subscript can be a literal. Any other one remains a parameter."""
+    names = [key for key in keys_of(subscript) if isinstance(key, str)]
+    return all(name.isprintable() and not _SPECIAL.search(name) for name in names)
+
+
+@compiles(InlineSubscript)
+def _on_sqlite(element: InlineSubscript, compiler: SQLCompiler, **_: Any) -> str:
+    return compiler.render_literal_value(_json_path(element.value, end="#"), Text())
+
+
+@compiles(InlineSubscript, *MYSQL)
+def _on_mysql(element: InlineSubscript, compiler: SQLCompiler, **_: Any) -> str:
+    return compiler.render_literal_value(_json_path(element.value, end="last"), Text())
+
+
+@compiles(InlineSubscript, "postgresql")
+def _on_postgresql(element: InlineSubscript, compiler: SQLCompiler, **_: Any) -> str:
+    subscript = element.value
+    if isinstance(subscript, int):
+        return str(subscript)
+    text = subscript if isinstance(subscript, str) else "{" + ", ".join(map(str, subscript)) + "}"
+    return compiler.render_literal_value(text, Text())
+
+
+def _json_path(subscript: Subscript, end: str) -> str:
+    """Return a path such as `$."items"[0]`. `end` is the word from which a negative position counts."""
+    path = "$"
+    for key in keys_of(subscript):
+        if isinstance(key, str):
+            path += f'."{key}"'
+        elif key >= 0:
+            path += f"[{key}]"
+        else:
+            distance = -key if end == "#" else -key - 1  # `#` is the length, and `last` the last position
+            path += f"[{end}-{distance}]"
+    return path
