@@ -1,0 +1,76 @@
+"""Listeners with which `create_all` creates an application's indexes, also on existing tables."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import cache
+from typing import Any
+
+from sqlalchemy import Connection, Index, MetaData, Table, event, inspect
+
+from qstore.indexes.ddl import create_statements
+from qstore.indexes.declared import TAKEN, declared_indexes, differences
+from qstore.indexes.definition import definition_of, is_of_application, refuse_harmful
+from qstore.migrate.lock import atomic
+
+
+def create_indexes_with(metadata: MetaData) -> None:
+    """Let `create_all` check and create the indexes on all mounted tables of a metadata."""
+    if not event.contains(metadata, "before_create", _before_create_all):
+        event.listen(metadata, "before_create", _before_create_all, insert=True)
+        event.listen(metadata, "after_create", _after_create_all)
+    _check_single_indexes()
+
+
+@cache
+def _check_single_indexes() -> None:
+    event.listen(Index, "before_create", _before_create_index)
+
+
+def _before_create_index(index: Index, connection: Connection, **_: Any) -> None:
+    """Refuse an index also in `Index.create` and `Table.create`."""
+    if index.table is not None and is_of_application(index) and isinstance(connection, Connection):
+        refuse_harmful(index, index.table)
+        definition = definition_of(index, index.table)
+        if definition is not None:
+            definition.refuse_unsupported(connection.dialect)
+
+
+def _before_create_all(metadata: MetaData, connection: Connection, tables: Sequence[Table], **_: Any) -> None:
+    """Refuse an index before any DDL. Take the indexes out of the new tables, because SQLAlchemy adds no comment."""
+    if not isinstance(connection, Connection):  # a mock, which prints SQLAlchemy's own DDL
+        return
+    for table in _with_indexes(metadata):
+        differences(connection, table)
+    for table in _with_indexes(metadata):
+        if table in tables:
+            table.info[TAKEN] = declared_indexes(table)
+            table.indexes.difference_update(table.info[TAKEN])
+
+
+def _after_create_all(metadata: MetaData, connection: Connection, **_: Any) -> None:
+    if not isinstance(connection, Connection):
+        return
+    for table in _with_indexes(metadata):
+        table.indexes.update(table.info.pop(TAKEN, ()))
+        _create_missing(connection, table)
+
+
+def _create_missing(connection: Connection, table: Table) -> None:
+    naming, _ = table.info["qstore"]
+    naming = naming.translated(connection.get_execution_options())
+    if not differences(connection, table).missing or not inspect(connection).has_table(table.name, naming.schema):
+        return
+    with atomic(connection, naming):
+        outdated, missing = differences(connection, table)  # another process can have created them
+        changed = {definition.name for definition in outdated}  # `create_all` changes nothing that exists
+        for index, definition in missing.items():
+            if definition is None:
+                index.create(connection)
+            elif definition.name not in changed:
+                for statement in create_statements(definition, naming, connection.dialect.name):
+                    connection.execute(statement)
+
+
+def _with_indexes(metadata: MetaData) -> Iterator[Table]:
+    return (table for table in metadata.tables.values() if "qstore" in table.info and declared_indexes(table))
