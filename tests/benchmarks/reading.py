@@ -1,6 +1,6 @@
 """Times the ways to read the stores, each beside plain SQL that gives the same answer if all rows are valid.
 
-    python -m tests.benchmarks.reading URL [--rows 100000] [--rounds 3] [--only REGEX]
+    python -m tests.benchmarks.reading URL [--rows 100000] [--batches] [--rounds 3] [--only REGEX]
 
 The database must be empty. A figure is the best of the rounds, in which both sides take turns.
 """
@@ -24,6 +24,8 @@ tasks = qstore.Tasks(metadata)
 QUEUE, MESSAGES, KV = "qstore_localqueue_messages", "qstore_transport_messages", "qstore_localkv_kv"
 CALLS = "qstore_default_localqueue_messages"
 
+GROUPS = 50
+
 FIELD = {
     "sqlite": lambda column, *path: f"json_extract(CAST({column} AS TEXT), '$.{'.'.join(path)}')",
     "postgresql": lambda column, *path: f"CAST({column} AS jsonb) #>> '{{{','.join(path)}}}'",
@@ -35,11 +37,12 @@ FIELD = {
 def charge(order_id: int, to: str) -> None: ...
 
 
-def fill(engine, rows):
+def fill(engine, rows, *, in_batches):
     metadata.create_all(engine)
     for numbers in batched(range(rows), 5000, strict=False):
         orders = [{"order_id": number % 2000, "to": f"ada{number % 50}"} for number in numbers]
-        events = [(order["to"], qstore.Event(kind="paid", data=order)) for order in orders]
+        groups = [f"ada{number * GROUPS // rows if in_batches else number % GROUPS}" for number in numbers]
+        events = [(group, qstore.Event(kind="paid", data=order)) for group, order in zip(groups, orders, strict=True)]
         stores.localqueue(engine).send_many(orders)
         stores.transport(engine).publish_many(events)
         stores.localkv(engine).put_many(
@@ -119,11 +122,12 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("url")
     parser.add_argument("--rows", type=int, default=100_000, help="0 uses the rows of an earlier run")
+    parser.add_argument("--batches", action="store_true", help="publish one group after the other, and not in turns")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", default="")
     options = parser.parse_args()
     engine = create_engine(options.url)
-    fill(engine, options.rows)
+    fill(engine, options.rows, in_batches=options.batches)
     with qstore.open_view(engine) as view:
         for name, sides in ways(engine, view).items():
             if re.search(options.only, name):
