@@ -11,14 +11,14 @@ from pydantic import BaseModel
 from sqlalchemy import MetaData
 
 from qstore import autogenerate
-from qstore.backends import commit_writes
+from qstore.backends import commit_writes, savepoints
 from qstore.common.validation import check_int
 from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
 from qstore.formats.naming import Naming
 from qstore.mounting.arguments import check_names, check_prefixes, check_tables, wanted_formats, wanted_stores
 from qstore.mounting.classes import use_format
 from qstore.mounting.mounted import MountedStores
-from qstore.stores import ALL_STORES, LOCALKV, LOCALQUEUE
+from qstore.stores import ALL_STORES, LOCALQUEUE
 
 
 def mount(
@@ -93,10 +93,13 @@ def mount(
         max_payload=max_payload,
         formats=formats,
     )
+    savepoints.add_mounted_tables(
+        context.naming.name(store, ALL_STORES[store].format.tables[-1])
+        for (store, _), context in mounted._contexts.items()
+    )
     # The first topic can come during a request, and SQLAlchemy forbids adding a listener while its event runs.
-    if LOCALKV.name in mounted.stores:
-        with suppress(BackendUnsupported):  # only topics and tasks need the listeners, and they raise this again
-            commit_writes.add_listeners()
+    with suppress(BackendUnsupported):  # topics and tasks raise this again
+        commit_writes.add_listeners()
     return mounted
 
 

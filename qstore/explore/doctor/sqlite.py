@@ -262,7 +262,8 @@ def _committing_savepoints(engine: Engine) -> Iterator[str]:
     yield (
         "if your first write of a transaction is in begin_nested(), Python's sqlite3 driver commits at the end of this"
         " savepoint, and a later rollback undoes neither your rows nor the sends. If you use savepoints, add the"
-        " BEGIN recipe from SQLAlchemy's documentation of SQLite to the engine, or create it with qstore.open_engine"
+        " BEGIN recipe from SQLAlchemy's documentation of SQLite to the engine, or create it with qstore.open_engine."
+        " The sessions of a process that mounts the stores need neither"
     )
 
 

@@ -149,11 +149,10 @@ qstore.migrate.upgrade(engine, naming=qstore.Naming("qstore_"))
 with qstore.open_view(engine) as view:
     event.listen = note
     view.models.KvEntry
+print("first mount:")
 qstore.mount(MetaData(), stores=["transport", "localqueue"])
-print("with a localkv:")
-stores = qstore.mount(MetaData())
 print("later:")
-qstore.mount(MetaData())
+stores = qstore.mount(MetaData())
 stores.localkv(engine).topic("news", str)
 engine.dispose()
 """
@@ -163,7 +162,7 @@ engine.dispose()
 def test_a_mount_changes_no_engine_and_no_class_except_for_five_listeners_of_sessions(tmp_path: Path) -> None:
     command = [sys.executable, "-c", FIRST_MOUNT, f"sqlite:///{tmp_path}/shop.sqlite"]
     assert subprocess.check_output(command, text=True).splitlines() == [
-        "with a localkv:",
+        "first mount:",
         "Session after_transaction_create",
         "Session before_commit",
         "Session after_commit",
