@@ -5,13 +5,14 @@ import gc
 import os
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from threading import Barrier
 
 import pytest
 from sqlalchemy import MetaData, NullPool, QueuePool, create_engine, event, make_url, text
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.util import await_only
 
 import qstore
 from qstore.backends.database.mounted_pools import on_mounted_pool
@@ -108,6 +109,54 @@ def test_async_requests_that_hold_the_whole_pool_use_all_stores(url):
             await engine.dispose()
 
     asyncio.run(burst())
+
+
+@pytest.fixture
+def confirm(url):
+    tasks = qstore.Tasks(with_tasks := MetaData(), prefix="tasks_")
+    with_tasks.create_all(create_engine(url, poolclass=NullPool))
+    return tasks.task(name="confirm")(lambda: None)
+
+
+@pytest.mark.parametrize("name", ["after_begin", "before_commit", "after_commit"])
+def test_a_listener_of_a_send_does_not_wait_for_the_connection_of_that_send(url, confirm, name):
+    with disposed(create_engine(url, **ONE_CONNECTION, pool_timeout=0.01)) as engine:
+        connections = open_connections(engine)
+        kv = stores.localkv(engine)
+        kv.put("key", b"value")
+        found = []
+        sessions = sessionmaker(engine)
+        event.listen(sessions, name, lambda *_: found.append(kv.get("key")))
+        confirm.send(sessions)
+    assert found == [b"value"]
+    assert not connections
+
+
+def test_a_listener_of_an_async_send_does_not_wait_for_the_connection_of_that_send(url, confirm):
+    engine = create_async_engine(async_url(url), **ONE_CONNECTION, pool_timeout=0.01)
+    kv = stores.localkv(engine)
+    sessions = sessionmaker()
+    event.listen(sessions, "after_commit", lambda _: await_only(kv.put("key", b"value")))
+
+    async def send():
+        try:
+            await confirm.send(async_sessionmaker(engine, sync_session_class=sessions))
+            return await kv.get("key")
+        finally:
+            await engine.dispose()
+
+    assert asyncio.run(send()) == b"value"
+
+
+@on_sqlite
+def test_work_that_a_listener_has_started_uses_the_second_pool_after_the_send(engine, confirm):
+    connections = open_connections(engine)
+    contexts = []
+    sessions = sessionmaker(engine)
+    event.listen(sessions, "after_commit", lambda _: contexts.append(copy_context()))
+    confirm.send(sessions)
+    contexts[0].run(stores.localkv(engine).get, "key")
+    assert len(connections) == 1
 
 
 def test_the_stores_of_an_engine_and_its_copies_share_a_connection_until_dispose(engine):

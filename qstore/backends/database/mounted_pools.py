@@ -5,6 +5,9 @@ a burst of requests would wait for each other until the pool times out.
 
 The pool belongs to the engine's pool, and ends with it. So whatever the application does for a fork or for another
 event loop, such as `engine.dispose(close=False)`, applies to both pools.
+
+The same holds one level down. While a send keeps a connection of this pool for its session, the application's listeners
+and middleware run. Their operations get a further pool, which exists only if they need it.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from weakref import WeakSet
 
 from sqlalchemy import Dialect, Engine, Pool, QueuePool
@@ -32,41 +36,68 @@ _POOLS = "_qstore_mounted_pools"
 _ENGINE = "_qstore_on_mounted_pool"
 
 
+class Nesting:
+    """Lets the operations inside a block use another pool than the session that is open around them."""
+
+    depth = 0
+    """The number of such sessions."""
+
+    def __enter__(self) -> int:
+        """Return the depth of the pool for the session itself."""
+        outer_depth = _nesting.get().depth
+        self.depth = outer_depth + 1
+        self._token = _nesting.set(self)
+        return outer_depth
+
+    def __exit__(self, *_: object) -> None:
+        self.depth = 0  # a thread or an asyncio task that was started in the block has a copy of the context
+        _nesting.reset(self._token)
+
+
+_NOT_NESTED = Nesting()
+_nesting = ContextVar("qstore_nesting", default=_NOT_NESTED)
+
+
 class _MountedPools:
-    """The pool of each process beside one pool of the application. A forked child leaves its parent's pool alone."""
+    """The pools of each process beside one pool of the application. A forked child leaves its parent's pools alone."""
 
     def __init__(self, application_pool: Pool) -> None:
-        self.of_processes: dict[int, SidePool] = {}
+        self.of_processes: dict[int, dict[int, SidePool]] = {}
+        """For each process id, the pool of each depth of `Nesting`."""
         self._dispose_application_pool = application_pool.dispose
 
     def dispose(self) -> None:
-        """Close the idle connections of both pools. This replaces the method of the application's pool.
+        """Close the idle connections of all pools. This replaces the method of the application's pool.
 
         A listener of `engine_disposed` would slow down each statement of the engine, and cannot see `close=False`.
         """
         try:
             self._dispose_application_pool()
         finally:
-            mounted = self.of_processes.pop(os.getpid(), None)
-            if mounted is not None:
+            for mounted in list(self.of_processes.pop(os.getpid(), {}).values()):
                 mounted.dispose()
 
 
-def on_mounted_pool(engine: Engine, new_pool: Callable[[Engine], SidePool]) -> Engine:
-    """Return the engine whose pool has the connections for the repositories of an engine. This does not connect."""
+def on_mounted_pool(engine: Engine, new_pool: Callable[[Engine], SidePool], depth: int | None = None) -> Engine:
+    """Return the engine whose pool has the connections for the repositories of an engine. This does not connect.
+
+    `depth`: that of a `Nesting`. By default, that of the innermost one.
+    """
+    if depth is None:
+        depth = _nesting.get().depth
     pools: _MountedPools | None = getattr(engine.pool, _POOLS, None)
     side: SideEngine | None = getattr(engine, _ENGINE, None)
-    if pools and side and side.application is engine and side.side_pool is pools.of_processes.get(os.getpid()):
-        return side  # the usual case, without the two calls below
-    mounted = _mounted_pool(engine)
-    if mounted is None:
+    mounted = pools.of_processes.get(os.getpid(), {}).get(depth) if pools else None
+    if side and side.application is engine and side.side_pool is mounted:
+        return side  # the usual case, without the calls below
+    if mounted is None or isinstance(engine, SideEngine):
         if not _needs_second_pool(engine):
             return engine
         pool = engine.pool
         pools = vars(pool).setdefault(_POOLS, _MountedPools(pool))
         vars(pool)["dispose"] = pools.dispose
-        mounted = pools.of_processes.setdefault(os.getpid(), new_pool(engine))
-    return mounted.remembered_engine_like(engine, _ENGINE)
+        mounted = pools.of_processes.setdefault(os.getpid(), {}).setdefault(depth, new_pool(engine))
+    return mounted.remembered_engine_like(engine, f"{_ENGINE}_{depth}" if depth else _ENGINE)
 
 
 def on_own_pool(engine: Engine) -> Engine:
@@ -82,19 +113,19 @@ def after_refusal(engine: Engine, error: Exception, started_at: float) -> Engine
     is_refused = has_failed_to_connect(error) and time.monotonic() - started_at < LONGEST_REFUSAL
     if not is_refused:
         return None
-    mounted = _mounted_pool(engine)
-    if mounted is not None and _has_idle_connection(mounted.pool):
-        return mounted.remembered_engine_like(engine, _ENGINE)
+    for mounted in _mounted_pools(engine):
+        if _has_idle_connection(mounted.pool):
+            return mounted.engine_like(engine)
     if not _has_idle_connection(engine.pool):
         return None
     return engine if isinstance(engine, SideEngine) else with_pool(engine, engine.pool)
 
 
-def _mounted_pool(engine: Engine) -> SidePool | None:
+def _mounted_pools(engine: Engine) -> list[SidePool]:
     pools: _MountedPools | None = vars(engine.pool).get(_POOLS)
     if pools is None or isinstance(engine, SideEngine):
-        return None
-    return pools.of_processes.get(os.getpid())
+        return []
+    return list(pools.of_processes.get(os.getpid(), {}).values())
 
 
 def _has_idle_connection(pool: Pool) -> bool:
