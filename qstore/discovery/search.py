@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
-from sqlalchemy import URL, Connection, inspect, text
+from sqlalchemy import URL, Connection, Engine, inspect, text
 
 from qstore.backends.binds import Bind, engine_of, reading
 from qstore.backends.database.dialect import has_one_writer
 from qstore.backends.database.errors import display_name, translating_errors
 from qstore.backends.database.inspection import inspect_store
 from qstore.backends.engines import open_application, open_engine
-from qstore.backends.sqlite.host_transaction import begin_if_needed
+from qstore.backends.sqlite.host_transaction import is_in_transaction
 from qstore.backends.targets import read_target
 from qstore.backends.urls import Target, is_directory, of_file, of_store
 from qstore.common.passwords import without_passwords
@@ -92,11 +92,7 @@ def stores_at(
     for url in urls_at(target):
         engine = open_engine(url, read_only=True)  # opening for writing would change another application's file
         closing.callback(engine.dispose)
-        with translating_errors(engine), reading(engine, naming) as connection:
-            if has_one_writer(engine.dialect):
-                connection.begin()  # on turso, this sends BEGIN
-                begin_if_needed(connection)  # one snapshot, because another process can be creating the store
-            places, refusals = _search_database(connection, naming)
+        places, refusals = _search_database(engine, naming)
         if refusals and not places:
             raise _no_store_error(naming, refusals, display_name(engine))
         if places and not read_only:
@@ -169,11 +165,29 @@ def _search_database(bind: Bind, naming: Naming | None) -> tuple[list[StoreLocat
     has_one_writer(engine.dialect)  # refuses other databases
     target = display_name(engine)
     refusals: list[FormatError] = []
-    with translating_errors(target), reading(bind, naming) as connection:
+    with translating_errors(target), _reading_one_snapshot(bind, naming) as connection:
         places = [] if naming is not None and naming.native else list(_mounted_stores(bind, connection, naming))
         if not places and (naming is None or naming.native):
             places = list(_native_store(bind, connection, naming or NATIVE, refusals))
     return (with_unique_names(places), []) if places else ([], refusals)
+
+
+@contextmanager
+def _reading_one_snapshot(bind: Bind, naming: Naming | None) -> Iterator[Connection]:
+    """As `reading`. On an engine of SQLite, use a transaction, because another process can be creating the store."""
+    with reading(bind, naming) as connection, ExitStack() as ending:
+        if isinstance(bind, Engine) and has_one_writer(bind.dialect):
+            connection.begin()  # with turso or a BEGIN recipe, this sends BEGIN
+            if not is_in_transaction(connection):
+                connection.exec_driver_sql("BEGIN")
+                ending.callback(_roll_back, connection)
+        yield connection
+
+
+def _roll_back(connection: Connection) -> None:
+    """End a transaction also in autocommit mode, where `rollback()` may do nothing. An error can have ended it."""
+    if not connection.invalidated and is_in_transaction(connection):
+        connection.exec_driver_sql("ROLLBACK")
 
 
 def _mounted_stores(bind: Bind, connection: Connection, given: Naming | None) -> Iterator[StoreLocation]:

@@ -163,3 +163,14 @@ def test_qstore_needs_no_web_library_and_the_dashboard_names_its_extra() -> None
     """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.stderr.splitlines()[-1].endswith("pip install 'qstore[web]'")
+
+
+@pytest.mark.parametrize("target", ["data", "data/localqueue.sqlite", "sqlite:///data/localqueue.sqlite"])
+def test_a_relative_path_is_fixed_when_the_dashboard_is_created(
+    create: Any, target: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    app = create(target)
+    LocalQueueRepository.open(tmp_path / "data").close()
+    monkeypatch.chdir(tmp_path / "data")
+    assert call(app, "/").status_code == 200

@@ -1,12 +1,15 @@
 """A view that stays open shows the queues that are added later. Its frames filter by fields of the payload."""
 
+from itertools import count
+
 import pytest
-from sqlalchemy import MetaData, select, text
+from sqlalchemy import Engine, MetaData, create_engine, event, select, text
 
 import qstore
 from qstore import Event, InvalidType
 from tests.support.databases import empty_database
 from tests.support.marks import MYSQL, POSTGRESQL
+from tests.support.situations import disposed, plain
 
 pytestmark = pytest.mark.slow
 
@@ -43,6 +46,42 @@ def test_a_view_of_a_directory_shows_a_file_that_was_added_later(tmp_path):
     with qstore.open_view(tmp_path) as view, qstore.LocalQueueRepository.open(tmp_path, name="mails") as queue:
         queue.send("text")
         assert [store.count("ready") for store in view.summary(queue="mails")] == [1]
+
+
+@pytest.mark.parametrize("target", ["data", "data/localqueue.sqlite", "sqlite:///data/localqueue.sqlite"])
+def test_a_view_stays_on_its_files_when_the_working_directory_changes(target, tmp_path, monkeypatch):
+    for day in ("monday", "friday"):
+        with qstore.LocalQueueRepository.open(tmp_path / day / "data") as queue:
+            queue.send(day)
+    monkeypatch.chdir(tmp_path / "monday")
+    with qstore.open_view(target) as view:
+        monkeypatch.chdir(tmp_path / "friday")
+        assert [row["payload"] for row in view.peek("queue")] == ["monday"]
+
+
+@pytest.mark.parametrize("by_url", [False, True])
+def test_a_view_does_not_refuse_a_store_that_is_created_during_its_search(by_url, tmp_path):
+    def create_store(_connection, _cursor, statement, *_):
+        if "sqlite_master" in statement and next(reads) == created_at:
+            qstore.TransportRepository.open(path).close()
+
+    for created_at in count():
+        path = tmp_path / f"{created_at}.sqlite"
+        with plain(path) as connection:
+            connection.execute("PRAGMA journal_mode = wal")
+        reads = count()
+        with disposed(create_engine(f"sqlite:///{path}")) as engine:
+            event.listen(Engine, "before_cursor_execute", create_store)
+            try:
+                qstore.open_view(engine.url if by_url else engine).close()
+                refusal = "there is no store"
+            except qstore.FormatError as error:
+                refusal = str(error)
+            finally:
+                event.remove(Engine, "before_cursor_execute", create_store)
+        assert "there is no store" in refusal
+        if next(reads) <= created_at:
+            break
 
 
 def test_frames_filter_by_fields(engine):
