@@ -70,3 +70,11 @@ def test_explain_takes_the_id_of_an_ordered_message(tmp_path):
         assert view.explain(id=id, queue="orders").state == "ready"
         assert view.explain(id=id).state == "absent"
     assert "is the head of its group" in run("explain", tmp_path, "--id", id, "--queue", "orders")
+
+
+@pytest.mark.parametrize("subject", [["1"], ["--seq", "1"], ["1", "--queue", "localqueue"]])
+def test_explain_names_the_option_for_a_message_of_a_localqueue(tmp_path, subject):
+    LocalQueueRepository.open(tmp_path).close()
+    done = CliRunner().invoke(app, ["explain", str(tmp_path), *subject])
+    assert isinstance(done.exception, InvalidInput)
+    assert "pass --id 1" in str(done.exception)
