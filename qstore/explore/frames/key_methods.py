@@ -25,6 +25,8 @@ class KeyMethods(ABC):
         The columns are `prefix`, `rows`, `size` (the bytes of the values), `expired` and `without_expiry` (numbers of
         keys). `rows` and `size` include the expired keys. With several localkvs, the first column is `store`.
 
+        The keys that begin with `qstore:sent` have no expiry, but workers delete them once their call is gone.
+
         Args:
             prefix: Only the keys that start with this text. Pass a `prefix` of the result to see its next level.
             limit: The largest number of rows. By default, all.
