@@ -9,16 +9,19 @@ takes no parameter, no subquery, and on PostgreSQL only immutable functions.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from decimal import Decimal
+from numbers import Number
+from typing import Any, NamedTuple, TypeGuard, override
 
-from sqlalchemy import BigInteger, BinaryExpression, Boolean, Double, Numeric, Text, cast, type_coerce
+from sqlalchemy import BigInteger, BinaryExpression, Boolean, Double, Numeric, Text, type_coerce
 from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.sql import operators
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import NullType
 
 from qstore.compat.sqlalchemy.compilers import Inline
-from qstore.orm import mysql
+from qstore.orm import mysql, text_search
 from qstore.orm.documents import NUMBER, in_form, since_16
 from qstore.orm.functions import Function, Sql, define
 from qstore.orm.paths import InlineSubscript
@@ -84,6 +87,9 @@ _number = define(
     f"CAST({mysql.if_matches(_MATCH_ON_MYSQL, _NUMBER_ON_MYSQL)} AS DOUBLE)",
 )
 
+# Only PostgreSQL needs a cast. On MySQL, SQLAlchemy's `cast` would depend on whether the dialect has connected.
+_float = define(Double(), "<0>", "CAST(<0> AS float8)")
+
 _rounded = define(
     NullType(),
     _below("round(<0>, <2>)", "CAST('1e' || <1> AS REAL)", "min", "max"),
@@ -101,10 +107,18 @@ def _shortcut(result: Text | BigInteger | Double[float], is_usual: str, usual: s
 
 _SOURCE = "CAST(<1> AS text)"
 _quick_text = _shortcut(Text(), f"starts_with({_SOURCE}, '\"')", "<2> #>> '{}'")
-_quick_integer = _shortcut(BigInteger(), f"{_SOURCE} ~ '^({_INTEGER}|-0)$'", "CAST(CAST(<2> AS text) AS bigint)")
-# A number of at most 30 characters without an exponent is far from the limits of float8.
-_IS_SHORT_NUMBER = f"starts_with('{'0' * 30}', translate({_SOURCE}, '123456789-.', '{'0' * 11}'))"
-_quick_float = _shortcut(Double(), _IS_SHORT_NUMBER, "CAST(CAST(<2> AS text) AS float8)")
+
+
+def _is_made_of(characters: str, longest: int) -> str:
+    """Return a condition for a short value with only digits and these characters. A regular expression is slower."""
+    others = f"123456789{characters}"
+    return f"starts_with('{'0' * longest}', translate({_SOURCE}, '{others}', '{'0' * len(others)}'))"
+
+
+_IS_INTEGER = f"{_is_made_of('-', 18)} OR {_SOURCE} ~ '^({_INTEGER})$'"
+_quick_integer = _shortcut(BigInteger(), _IS_INTEGER, "CAST(CAST(<2> AS text) AS bigint)")
+# A short number without an exponent is far from the limits of float8.
+_quick_float = _shortcut(Double(), _is_made_of("-.", 30), "CAST(CAST(<2> AS text) AS float8)")
 
 _boolean = define(
     Boolean(),
@@ -159,6 +173,38 @@ class Conversion(FunctionElement[Any]):
         """The value before the conversion."""
         return self.clauses.clauses[1]
 
+    @override
+    def operate(self, op: operators.OperatorType, *other: Any, **kwargs: Any) -> Sql:
+        """Compare so that an index can serve, and so that the cast on SQLite changes no result."""
+        if not operators.is_comparison(op):
+            return super().operate(op, *other, **kwargs)
+        if self._has_other_type(other):  # with the cast, the text "17" would equal 17
+            return self.result.operate(op, *other, **kwargs)
+        comparison = super().operate(op, *map(self._with_fraction, other), **kwargs)
+        if self.method == "as_string" and op is operators.eq and isinstance(other[0], str):
+            return text_search.with_search(comparison, other[0])
+        return comparison
+
+    def _with_fraction(self, operand: object) -> object:
+        """Give a whole number the type of a result with a fraction. Otherwise, MySQL would not use an index."""
+        if isinstance(operand, (list, tuple, set)):
+            return [self._with_fraction(item) for item in operand]
+        if self.method not in ("as_float", "as_numeric") or not _is_short_whole_number(operand):
+            return operand
+        return float(operand) if self.method == "as_float" else Decimal(f"{int(operand)}.0")
+
+    def _has_other_type(self, operand: object) -> bool:
+        """Whether an operand has a number although the result is a text, or the reverse."""
+        if isinstance(operand, (list, tuple, set)):
+            return any(map(self._has_other_type, operand))
+        return isinstance(operand, Number if self.method == "as_string" else str)
+
+
+def _is_short_whole_number(value: Any) -> TypeGuard[int | Decimal]:
+    """Whether a value is an int or a Decimal without a fraction, which a float can hold."""
+    is_finite = type(value) is int or (type(value) is Decimal and value.is_finite())
+    return is_finite and abs(value) < 2**53 and value == int(value)
+
 
 _AFFINITIES = {
     "as_string": "TEXT",
@@ -197,7 +243,7 @@ def as_integer(value: Sql) -> Sql:
 
 def as_float(value: Sql) -> Sql:
     """Return a number below 1e308, also if it is stored as a text."""
-    return Conversion(_with_shortcut(_quick_float, cast(_as_number(value), Double), value), value, "as_float")
+    return Conversion(_with_shortcut(_quick_float, _float(_as_number(value)), value), value, "as_float")
 
 
 def as_rounded(value: Sql, precision: int, scale: int, *, asdecimal: bool) -> Sql:

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from functools import reduce
 from typing import Any, Literal
 
-from sqlalchemy import BinaryExpression, BindParameter, Grouping, Label, TypeCoerce, case
+from sqlalchemy import BinaryExpression, BindParameter, ColumnClause, FromClause, Grouping, Label, TypeCoerce, case
+from sqlalchemy.sql import operators
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.types import NullType
 
@@ -73,7 +74,8 @@ _string = define(NullType(), "json_quote(<0>)", "jsonb_object(ARRAY['v', <0>]) -
 _quick_string = define(NullType(), "json_quote(<0>)", "json_object(ARRAY['v', <0>]) -> 'v'")
 
 # PostgreSQL's type json builds no tree, and so is quicker than jsonb. But its operators fail at some `\u` escapes.
-_IF_ESCAPED = rf"CASE WHEN strpos(<0>, '\u') > 0 THEN CAST({_IMMUTABLE_JSONB} AS json)"
+# The search for a single character is quicker.
+_IF_ESCAPED = rf"CASE WHEN strpos(<0>, '\') > 0 AND strpos(<0>, '\u') > 0 THEN CAST({_IMMUTABLE_JSONB} AS json)"
 
 _quick = define(NullType(), f"{_IF_ESCAPED} WHEN <0> IS JSON THEN CAST(<0> AS json) END")
 _unchecked = define(NullType(), "<0>", f"{_IF_ESCAPED} ELSE CAST(<0> AS json) END")
@@ -81,16 +83,21 @@ _unchecked = define(NullType(), "<0>", f"{_IF_ESCAPED} ELSE CAST(<0> AS json) EN
 _by_type = define(NullType(), "CASE <0> WHEN 'json' THEN <1> WHEN 'text' THEN <2> END")
 
 _Stored: Any = define(NullType(), "<0>")
-"""The `document` of a stored text. Its further arguments are its other forms, for `in_form`."""
+"""The `document` of a stored text. Its further arguments are its other forms, for `in_form`, and its source."""
+
+SOURCE = "qstore_source"
+"""The name of a subquery's column with the stored text from which its column `arguments` was read."""
 
 type Form = Literal["indexable", "quick", "unchecked"]
 """`quick` is only for PostgreSQL 16 and later. `unchecked` fails unless the text is valid JSON."""
 
 
-def stored_json(text: Sql, payload_type: Sql | None = None, *, only_if: Sql | None = None) -> Sql:
+def stored_json(
+    text: Sql, payload_type: Sql | None = None, *, only_if: Sql | None = None, source: Sql | None = None
+) -> Sql:
     """Return the JSON in a stored text, or NULL. If `payload_type` is `text`, the text becomes a JSON string.
 
-    `only_if`: the condition without which the text must not be read.
+    `only_if`: the condition without which the text must not be read. `source`: what can be searched without it.
     """
 
     def parsed(parse: Function, quote: Function) -> Sql:
@@ -99,7 +106,7 @@ def stored_json(text: Sql, payload_type: Sql | None = None, *, only_if: Sql | No
     checked = [parsed(document, _string), parsed(_indexable, _string), parsed(_quick, _quick_string)]
     if only_if is not None:
         checked = [case((only_if, form)) for form in checked]
-    json: Sql = _Stored(*checked, parsed(_unchecked, _quick_string))
+    json: Sql = _Stored(*checked, parsed(_unchecked, _quick_string), text if source is None else source)
     return json
 
 
@@ -110,7 +117,7 @@ def in_form(json: object, form: Form) -> Sql | None:
             parent = in_form(value.left, form)
             return None if parent is None else BinaryExpression(parent, value.right, value.operator, type_=value.type)
         case _Stored() as stored:
-            _, indexable, quick, unchecked = stored.clauses
+            _, indexable, quick, unchecked, _ = stored.clauses
             chosen: Sql = {"indexable": indexable, "quick": quick, "unchecked": unchecked}[form]
             return chosen
     return None
@@ -119,11 +126,25 @@ def in_form(json: object, form: Form) -> Sql | None:
 def path_of(json: object) -> tuple[Subscript, ...] | None:
     """Return the subscripts that lead from a `stored_json` to a value. None for other JSON, or a computed path."""
     match _unwrapped(json):
-        case BinaryExpression(left=parent, right=InlineSubscript() | BindParameter() as last):
+        case BinaryExpression(left=parent, right=InlineSubscript() | BindParameter(unique=True) as last):
             path = path_of(parent)
             return (*path, last.value) if path is not None and is_subscript(last.value) else None
         case _Stored():
             return ()
+    return None
+
+
+def source_of(json: object) -> Sql | None:
+    """Return the stored text from which JSON, or a value in it, is read. None if that text is unknown."""
+    match _unwrapped(json):
+        case BinaryExpression(operator=operators.json_getitem_op | operators.json_path_getitem_op) as value:
+            return source_of(value.left)
+        case _Stored() as stored:
+            source: Sql = stored.clauses.clauses[-1]
+            return source
+        case ColumnClause(name="arguments", table=FromClause() as subquery):
+            column: Sql | None = subquery.c.get(SOURCE)
+            return column
     return None
 
 

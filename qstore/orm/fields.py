@@ -12,6 +12,8 @@ from qstore.orm.documents import path_of
 from qstore.orm.functions import Sql
 from qstore.orm.paths import Subscript, can_be_inline
 
+_MOST_DIGITS_ON_MYSQL = 35
+
 
 class ConvertedField(NamedTuple):
     """An expression such as `payload["order"]["total"].as_numeric(10, 2)`."""
@@ -51,6 +53,10 @@ def why_unindexable(field: ConvertedField, attribute: Literal["payload", "value_
         return "MariaDB cannot index an expression, and so no field."
     if dialect.name in MYSQL and field.conversion == "as_string":
         return "MySQL cannot index a text of unlimited length, and so no field with as_string()."
+    if dialect.name in MYSQL and field.conversion == "as_numeric":
+        precision, scale = field.arguments
+        if precision - scale > _MOST_DIGITS_ON_MYSQL:  # a larger number would make its write fail
+            return f"MySQL cannot index as_numeric() with more than {_MOST_DIGITS_ON_MYSQL} digits before the point."
     if dialect.name == "postgresql" and attribute == "value_json":
         return "PostgreSQL cannot decode bytes in an index, and so cannot index a field of value_json."
     return None

@@ -35,3 +35,6 @@ is_text = define(Boolean(), _ON_SQLITE, _ON_POSTGRESQL, _ON_MYSQL)
 
 as_text = define(Text(), "CAST(<0> AS TEXT)", "convert_from(<0>, 'UTF8')", mysql.exact("<0>"))
 """Decodes bytes. On PostgreSQL, it fails unless `is_text` is true."""
+
+searchable = define(Text(), "CAST(<0> AS TEXT)", "encode(<0>, 'escape')", "<0>")
+"""Any bytes in a form in which a text can be searched. On PostgreSQL, a backslash begins each byte beyond ASCII."""

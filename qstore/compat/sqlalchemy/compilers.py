@@ -6,6 +6,7 @@ from collections.abc import Hashable
 from typing import Any
 
 from sqlalchemy import ColumnElement
+from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.visitors import InternalTraversal
 
 
@@ -19,3 +20,10 @@ class Inline[T: Hashable](ColumnElement[Any]):
 
     def __init__(self, value: T) -> None:
         self.value = value
+
+
+def current_where(compiler: SQLCompiler) -> ColumnElement[Any] | None:
+    """Return the WHERE clause of the innermost statement that is being compiled. None if it has none."""
+    if not compiler.stack:  # a single expression, as in DDL
+        return None
+    return getattr(compiler.stack[-1]["selectable"], "whereclause", None)

@@ -1,0 +1,37 @@
+"""Stored bytes as text in a query."""
+
+from __future__ import annotations
+
+from sqlalchemy import Boolean, Text
+
+from qstore.orm.functions import define
+from tests.integration.mounting.release_0_16 import mysql
+
+_NEXT = "[89ab]."
+_CHARACTERS_IN_HEX = (
+    "0[^0]",
+    "[1-7].",
+    f"(?:c[^01]|d.){_NEXT}",
+    f"(?:e0[ab].|ed[89].|e[^0d]{_NEXT}){_NEXT}",
+    f"(?:f0[9ab].|f48.|f[1-3]{_NEXT}){_NEXT}{_NEXT}",
+)
+
+# The first test is a short cut for plain ASCII.
+_ON_POSTGRESQL = f"""octet_length(encode(<0>, 'escape')) = length(<0>)
+    OR encode(<0>, 'hex') ~ '^(?:{"|".join(_CHARACTERS_IN_HEX)})*$'"""
+
+# GLOB reads a stray byte as U+0080 to U+00BF, or as U+FFFD. So the valid forms of these characters are replaced first.
+_ON_SQLITE = """instr(CAST(<0> AS BLOB), x'00') = 0
+    AND replace(replace(CAST(<0> AS TEXT), char(65533), ''), CAST(x'c2' AS TEXT), CAST(x'c3' AS TEXT))
+        NOT GLOB '*[' || char(128, 45, 191, 65533) || ']*'"""
+
+# MariaDB also converts surrogates, which the driver cannot decode. Only MariaDB runs the comment.
+_SURROGATE = b"\xed[\xa0-\xbf]"
+_ON_MYSQL = f"""CAST(CONVERT(<0> USING utf8mb4) AS BINARY) = <0> AND instr(<0>, x'00') = 0
+    /*M! AND <0> NOT REGEXP _binary x'{_SURROGATE.hex()}' */"""
+
+is_text = define(Boolean(), _ON_SQLITE, _ON_POSTGRESQL, _ON_MYSQL)
+"""Whether bytes are UTF-8 without NUL."""
+
+as_text = define(Text(), "CAST(<0> AS TEXT)", "convert_from(<0>, 'UTF8')", mysql.exact("<0>"))
+"""Decodes bytes. On PostgreSQL, it fails unless `is_text` is true."""
