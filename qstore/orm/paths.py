@@ -6,6 +6,7 @@ import re
 from typing import Any, TypeIs
 
 from sqlalchemy import Text
+from sqlalchemy.exc import CompileError
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
 
@@ -51,6 +52,12 @@ def _on_sqlite(element: InlineSubscript, compiler: SQLCompiler, **_: Any) -> str
 
 @compiles(InlineSubscript, *MYSQL)
 def _on_mysql(element: InlineSubscript, compiler: SQLCompiler, **_: Any) -> str:
+    counts_from_end = any(isinstance(key, int) and key < 0 for key in keys_of(element.value))
+    if counts_from_end and getattr(compiler.dialect, "is_mariadb", False):
+        raise CompileError(
+            f"expected a position of at least 0, found {element.value!r}. From the second row on, MariaDB finds the"
+            " wrong item for a negative position. Count from the start of the list"
+        )
     return compiler.render_literal_value(_json_path(element.value, end="last"), Text())
 
 

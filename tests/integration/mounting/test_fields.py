@@ -24,6 +24,7 @@ from sqlalchemy import (
     text,
     update,
 )
+from sqlalchemy.exc import CompileError
 from sqlalchemy.orm import Session, aliased
 
 import qstore
@@ -65,11 +66,18 @@ def values_of(connection, expression):
 
 
 def test_a_negative_position_counts_from_the_end(connection):
+    if getattr(connection.dialect, "is_mariadb", False):
+        pytest.skip("MariaDB refuses it")
     store(connection, '{"items": [1, 2, 3]}', '{"items": [4]}', '{"items": []}', "{}")
     items = Message.payload["items"]
     assert values_of(connection, items[-1].as_integer()) == [3, 4, None, None]
     assert values_of(connection, items[-3].as_integer()) == [1, None, None, None]
     assert values_of(connection, Message.payload["items", -2].as_integer()) == [2, None, None, None]
+
+
+def test_mariadb_refuses_a_negative_position():
+    with pytest.raises(CompileError, match="Count from the start"):
+        Message.payload["items"][-1].compile(dialect=make_url("mariadb+pymysql://").get_dialect()())
 
 
 def test_a_name_can_look_like_sql_or_like_a_placeholder(connection):
