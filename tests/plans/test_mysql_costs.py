@@ -94,6 +94,17 @@ def test_the_transport_reads_few_rows_of_a_backlog(engine, groups):
     assert 0 < reads_of(engine, use_transport) < MOST_READS
 
 
+def test_a_claim_that_ends_a_delay_reads_few_rows_of_a_backlog(engine):
+    transport = stores.transport(engine)
+    transport.publish_many((f"group {number}", EVENT) for number in range(MANY))
+
+    def claim_and_delay(_engine):
+        transport.nack(transport.claim("worker"), delay=1e-6)
+
+    claim_and_delay(engine)
+    assert 0 < reads_of(engine, claim_and_delay) < MOST_READS
+
+
 @pytest.mark.parametrize("batch", [250, 1000])
 def test_the_transport_reads_few_rows_after_a_backlog_of_many_groups(engine, batch):
     transport = stores.transport(engine)

@@ -1,6 +1,7 @@
 """The round trips of the stores on an application's engine for MySQL or MariaDB, as the server counts them."""
 
 from contextlib import closing
+from uuid import uuid4
 
 import pytest
 from sqlalchemy import MetaData, create_engine
@@ -19,7 +20,19 @@ stores = qstore.mount(MetaData())
 EVENT = qstore.Event(kind="placed")
 QUESTIONS = "SHOW SESSION STATUS LIKE 'Questions'"
 
-ROUND_TRIPS = {"put": 1, "get": 1, "increment": 1, "swap": 1, "send, receive, ack": 6, "publish, claim, ack": 16}
+
+def expected_round_trips(url):
+    """Two of MariaDB's default settings cost the transport further round trips."""
+    settings = dict(mysql.rows(url, "SHOW VARIABLES"))
+    transport = {"publish, claim, ack": 9, "publish to a new group, claim, ack": 14, "empty claim": 4}
+    if settings["innodb_autoinc_lock_mode"] != "2":
+        transport["publish, claim, ack"] += 4
+        transport["publish to a new group, claim, ack"] -= 1
+    if settings.get("innodb_snapshot_isolation") == "ON":
+        transport["publish, claim, ack"] += 2
+        transport["publish to a new group, claim, ack"] += 2
+        transport["empty claim"] -= 1
+    return {"put": 1, "get": 1, "increment": 1, "swap": 1, "send, receive, ack": 6, **transport}
 
 
 def counted(questions, kv, queue, transport):
@@ -31,8 +44,8 @@ def counted(questions, kv, queue, transport):
         queue.send("text")
         queue.ack(queue.receive()[0])
 
-    def use_transport():
-        transport.publish("group", EVENT)
+    def use_transport(group):
+        transport.publish(group, EVENT)
         transport.ack(transport.claim("worker"))
 
     def swap():
@@ -50,7 +63,9 @@ def counted(questions, kv, queue, transport):
         "increment": lambda: kv.increment("count"),
         "swap": swap,
         "send, receive, ack": use_localqueue,
-        "publish, claim, ack": use_transport,
+        "publish, claim, ack": lambda: use_transport("group"),
+        "publish to a new group, claim, ack": lambda: use_transport(uuid4().hex),
+        "empty claim": lambda: transport.claim("worker"),
     }
     return {name: min(count(call) for _ in range(6)) for name, call in calls.items()}
 
@@ -80,7 +95,7 @@ def test_round_trips(url, options):
                 return questions_on(connection)
 
         found = counted(questions, stores.localkv(engine), stores.localqueue(engine), stores.transport(engine))
-    assert found == ROUND_TRIPS
+    assert found == expected_round_trips(url)
 
 
 @pytest.mark.parametrize("driver", ["asyncmy", "aiomysql"])
@@ -98,4 +113,4 @@ def test_async_round_trips(url, driver):
         kv.get("key")
         found = counted(lambda: loop.run(questions()), kv, queue, transport)
         loop.run(engine.dispose())
-    assert found == ROUND_TRIPS
+    assert found == expected_round_trips(url)

@@ -112,6 +112,8 @@ class MySQLEngineDatabase(EngineDatabase):
         self._wake_waiting_calls()
         return result
 
+    insert_or_write = insert_row
+
     @override
     def write_statement[*Ts, R](self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
         return self._run(operation, args, None, self._try_statement)
@@ -204,22 +206,31 @@ class MySQLEngineDatabase(EngineDatabase):
             self._try_write(connection, attempt, operation)
             return
         attempt.may_be_committed = True
-        attempt.run(operation, _Autocommit(connection, self.context, is_own=True))
+        attempt.run(operation, _Autocommit(connection, self.context, attempt))
         attempt.is_done = True
 
 
 class _Autocommit(MySQLTransaction):
-    """Each statement commits by itself, except in `atomic`."""
+    """Each statement commits by itself, except in `atomic`.
 
-    __slots__ = ()
+    An operation may only enter `atomic` if it has changed nothing, because it is repeated if the block is rolled back.
+    """
+
+    __slots__ = ("_attempt",)
 
     commits_each = True
+
+    def __init__(self, connection: Connection, context: StoreContext, attempt: _Try[Any]) -> None:
+        super().__init__(connection, context, is_own=True)
+        self._attempt = attempt
 
     @override
     @contextmanager
     def atomic(self) -> Iterator[None]:
+        self._attempt.may_be_committed = False
         with _writing(self._connection):
             yield
+            self._attempt.may_be_committed = True
             _end(self._connection, "COMMIT")
 
 

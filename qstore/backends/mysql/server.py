@@ -23,7 +23,7 @@ OLDEST_MARIADB = (10, 6, 0)
 _SETTINGS = """
     SHOW VARIABLES WHERE variable_name IN
       ('max_allowed_packet', 'innodb_snapshot_isolation', 'innodb_rollback_on_timeout', 'transaction_isolation',
-       'character_set_client', 'character_set_results')"""
+       'innodb_autoinc_lock_mode', 'character_set_client', 'character_set_results')"""
 
 _OTHER_ENGINES = text("""
     SELECT table_name, engine FROM information_schema.tables
@@ -42,6 +42,8 @@ class Server:
     """Whether REPEATABLE READ ends a transaction that locks a row which has changed since its snapshot (MariaDB)."""
     rolls_back_on_timeout: bool
     """Whether a lock timeout ends the whole transaction, and not only its statement."""
+    locks_table_for_ids: bool
+    """Whether `INSERT … SELECT` blocks all other inserts into its table until it ends, as by default on MariaDB."""
     isolation_variable: str
     """MariaDB has another name for `transaction_isolation` before version 11.1."""
     checked_stores: set[Names] = field(default_factory=set)
@@ -125,5 +127,6 @@ def _inspect(connection: Connection) -> Server:
         has_row_alias="mariadb" not in version.lower() and numbers >= (8, 0, 19),
         refuses_newer_rows=settings.get("innodb_snapshot_isolation") == "ON",
         rolls_back_on_timeout=settings.get("innodb_rollback_on_timeout") == "ON",
+        locks_table_for_ids=settings.get("innodb_autoinc_lock_mode") != "2",
         isolation_variable="transaction_isolation" if "transaction_isolation" in settings else "tx_isolation",
     )

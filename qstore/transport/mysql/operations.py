@@ -1,11 +1,14 @@
 """The transport on MySQL and MariaDB. An operation locks the rows of its groups and messages, and decides in Python.
 
+`publish`, `claim` and `ack` first try their usual case with conditions in SQL, which saves round trips.
+
 The statements are `text()` clauses in `statements.py`. Times are epoch seconds of the server's clock. A group
 that has no messages keeps its row for a while, and so its position in the round robin of the groups.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import groupby
@@ -45,9 +48,15 @@ def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:
     """Add a message, and create its group if necessary. Returns the seq."""
     note_send(tx.context.names)
     group = group_id.encode()
-    new_groups = groups.lock_for_publishing(tx, [(group, priority)])
-    seq = tx.insert(statements.PUBLISH, group_id=group, event=event)
-    groups.add(tx, new_groups, [(group, seq)])
+    # With a lock on the table, a publisher that waits for a caller's gap lock would hold back all other publishers.
+    if tx.is_own and not on_mysql(tx).server.locks_table_for_ids:
+        seq = tx.insert(statements.PUBLISH_TO_KNOWN_GROUP, group_id=group, event=event, priority=priority)
+        if seq:
+            return seq
+    with tx.atomic():
+        new_groups = groups.lock_for_publishing(tx, [(group, priority)])
+        seq = tx.insert(statements.PUBLISH, group_id=group, event=event)
+        groups.add(tx, new_groups, [(group, seq)])
     own_messages.remember(tx, [(seq, group_id)])
     return seq
 
@@ -84,6 +93,11 @@ def claim_many[EventT](
     leases: list[Lease[EventT]] = []
     tried: set[bytes] = set()
     limit = max_groups + SPARE
+    # A caller's snapshot can hide the first message of a group. A server that refuses newer rows would fail this
+    # statement, even under READ COMMITTED, whenever another claim has just taken one of its candidates.
+    if tx.is_own and not on_mysql(tx).server.refuses_newer_rows:
+        messages = tx.rows(statements.TRY_NEXT_MESSAGES, min_priority=min_priority, limit=limit, max_groups=max_groups)
+        leases = _lease(tx, messages, worker_id, visibility, adapter)
     while len(leases) < enough:
         missing = max_groups - len(leases)
         candidates = _next_in_turn(tx, min_priority, limit, max_groups)
@@ -92,7 +106,8 @@ def claim_many[EventT](
         if rows:
             locked = {row[0]: Group(*row) for row in rows}
             tried.update(locked)
-            leases += _lease_first_messages(tx, locked, worker_id, visibility, adapter)
+            messages = _with_ended_deliveries(_try_first_messages(tx, locked), locked)
+            leases += _lease(tx, messages, worker_id, visibility, adapter)
         elif len(candidates) == limit:  # other transactions have all of them
             limit *= 8
         else:
@@ -114,20 +129,23 @@ def _next_in_turn(tx: Transaction, min_priority: int, limit: int, max_groups: in
     return [group_id for _, _, group_id in sorted(turns)]
 
 
-def _lease_first_messages[EventT](
-    tx: Transaction, locked: dict[bytes, Group], worker_id: str, visibility: float, adapter: TypeAdapter[EventT]
+def _with_ended_deliveries(messages: Sequence[Row], locked: dict[bytes, Group]) -> list[Row]:
+    """Add a column to the row of each message: how many of its deliveries have ended."""
+    return [(seq, group_id, *rest, locked[group_id].ended_deliveries(seq)) for seq, group_id, *rest in messages]
+
+
+def _lease[EventT](
+    tx: Transaction, messages: Sequence[Row], worker_id: str, visibility: float, adapter: TypeAdapter[EventT]
 ) -> list[Lease[EventT]]:
-    """Lease the first message of each group. This skips a group whose first message in a snapshot is gone."""
-    rows = _try_first_messages(tx, locked)
-    if not rows:
+    """Lease the locked first messages of locked groups. The rows have the columns of `TRY_NEXT_MESSAGES`."""
+    if not messages:
         return []
-    now = rows[0][-1]
+    *_, now, _ = messages[0]
     leases = []
-    for seq, group_id, event, last_holder, _ in rows:
-        ended = locked[group_id].ended_deliveries(seq)
+    for seq, group_id, event, last_holder, _, ended_before in messages:
         has_expired = last_holder not in (None, PARKED)
+        ended = ended_before + 1 if has_expired else ended_before
         if has_expired:
-            ended += 1
             tx.change(statements.SET_ATTEMPTS, group_id=group_id, seq=seq, attempts=ended)
         name = group_id.decode(errors="surrogateescape")
         leases.append(Lease(seq, name, worker_id, now + visibility, ended + 1, has_expired, event.encode(), adapter))
@@ -136,7 +154,7 @@ def _lease_first_messages[EventT](
 
 
 def _try_first_messages(tx: Transaction, locked: dict[bytes, Group]) -> Sequence[Row]:
-    """Lock and read the first message of each group, unless another transaction has it."""
+    """Lock and read the first message of each group, unless another transaction has locked or deleted it."""
     own_groups = own_messages.groups_by_seq(tx)
     if not own_groups:
         return tx.rows(statements.TRY_FIRST_MESSAGES, keys=listed(locked))
@@ -165,12 +183,31 @@ def count_ready(tx: Transaction, at_most: int) -> int:
 
 def ack[EventT](tx: Transaction, lease: Lease[EventT]) -> None:
     """Remove a message. Its group keeps its position in the round robin, also if this was the last message."""
-    ack_many(tx, [lease])
+    was_deleted = _delete_if_leased(tx, lease)
+    if not was_deleted:
+        ack_many(tx, [lease])
 
 
 def ack_strictly[EventT](tx: Transaction, lease: Lease[EventT]) -> None:
     """As `ack`, but StaleLease also if the message is gone."""
-    ack_many(tx, [lease], strict=True)
+    was_deleted = _delete_if_leased(tx, lease)
+    if not was_deleted:
+        ack_many(tx, [lease], strict=True)
+
+
+def _delete_if_leased(tx: Transaction, lease: Lease[Any]) -> bool:
+    """Free the group and delete the message, if their rows have this lease. Returns whether the message was deleted.
+
+    If another program has changed only the message, this frees the group. The rollback after StaleLease undoes that.
+    """
+    if not math.isfinite(lease.lock_expiry):  # the drivers cannot send it
+        return False
+    group_id = lease.group_id.encode(errors="surrogateescape")
+    binds = {"seq": lease.seq, "holder": lease.worker_id, "until": lease.lock_expiry}
+    freed = tx.change(statements.FREE_LEASED_GROUP, group_id=group_id, **binds)
+    if not freed:
+        return False
+    return tx.change(statements.DELETE_LEASED, **binds) > 0
 
 
 def ack_many[EventT](tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = False) -> None:
@@ -395,10 +432,12 @@ def _hold(
 ) -> None:
     """Set the lease or the delay of locked messages. Without a holder, they are available."""
     parked_until = until if holder == PARKED else 0
+    binds = {"holder": holder, "until": until, "parked_until": parked_until, "claimed_at": claimed_at}
+    if len(seqs) == 1:
+        tx.change(statements.HOLD_ONE, seq=seqs[0], **binds)
+        return
     for keys in in_parts(seqs):
-        tx.change(
-            statements.HOLD, keys=keys, holder=holder, until=until, parked_until=parked_until, claimed_at=claimed_at
-        )
+        tx.change(statements.HOLD, keys=keys, **binds)
 
 
 def _delay(tx: Transaction, seq: int, delay: float) -> None:

@@ -23,6 +23,9 @@ _LETTERS = by_id("dead_letters", "d", "seq")
 
 _IN_TURN = "{groups} AS g FORCE INDEX ({idx_groups_turn})"
 _IS_FREE = f"(until IS NULL OR until < {NOW})"
+_IS_PINNED = f"({states.has_worker('holder')} AND {has_pin('head')})"
+_DELAY_IS_OVER = f"parked_until > 0 AND parked_until < {NOW}"
+_TURN_IS_IN_FUTURE = f"parked_until = 0 AND last_claimed_at > {NOW}"
 _OF_GROUP = "SELECT seq FROM {messages} FORCE INDEX ({idx_messages_next}) WHERE group_id = g.group_id"
 # With `ORDER BY seq` alone, MySQL would sort all messages of the group.
 _FIRST = f"({_OF_GROUP} ORDER BY group_id, seq LIMIT 1)"
@@ -51,6 +54,16 @@ SET_PRIORITY = Statement("UPDATE {groups} SET priority = :priority WHERE group_i
 
 PUBLISH = Statement("INSERT INTO {messages} (group_id, event) VALUES (:group_id, :event)")
 
+PUBLISH_TO_KNOWN_GROUP = Statement(f"""
+    INSERT INTO {{messages}} (group_id, event)
+    SELECT i.group_id, :event FROM {{group_ids}} AS i
+     WHERE i.group_id = :group_id AND (SELECT priority FROM {{groups}} WHERE group_id = i.group_id) = :priority
+       {for_update("i")}
+""")
+"""Locks the group as `STAMP` does, before the message gets its seq. Adds nothing if the group is new, or has another
+priority. Only for READ COMMITTED, where the subquery takes no locks, and a missing group locks no gap.
+"""
+
 PUBLISH_MANY = BatchStatement("INSERT INTO {messages} (group_id, event) VALUES <rows>", row="(%s, %s)")
 
 ADD_GROUPS = BatchStatement(
@@ -63,9 +76,9 @@ ADD_GROUPS = BatchStatement(
 CANDIDATES = Statement(f"""
     (SELECT false, group_id, last_claimed_at, head FROM {_claimable(":min_priority")}
       ORDER BY last_claimed_at, head LIMIT :limit)
-    UNION ALL (SELECT true, group_id, 0, 0 FROM {_IN_TURN} WHERE parked_until > 0 AND parked_until < {NOW}
+    UNION ALL (SELECT true, group_id, 0, 0 FROM {_IN_TURN} WHERE {_DELAY_IS_OVER}
       ORDER BY parked_until LIMIT :most_outdated)
-    UNION ALL (SELECT true, group_id, 0, 0 FROM {_IN_TURN} WHERE parked_until = 0 AND last_claimed_at > {NOW}
+    UNION ALL (SELECT true, group_id, 0, 0 FROM {_IN_TURN} WHERE {_TURN_IS_IN_FUTURE}
       LIMIT :most_outdated)
 """)
 """The groups that are next in turn, and the outdated ones: their delay is over, or their turn is in the future."""
@@ -83,7 +96,7 @@ LOCK_GROUPS = Statement(f"{_SELECT_GROUPS} {for_update('g')}")
 TRY_GROUPS = Statement(f"{LOCK_GROUPS.text} SKIP LOCKED")
 
 TRY_FREE_GROUPS = Statement(f"""
-    {_SELECT_GROUPS} WHERE {_IS_FREE} AND NOT ({states.has_worker("holder")} AND {has_pin("head")})
+    {_SELECT_GROUPS} WHERE {_IS_FREE} AND NOT {_IS_PINNED}
      LIMIT :limit {for_update("g")} SKIP LOCKED
 """)
 
@@ -104,6 +117,22 @@ TRY_FIRST_MESSAGES = Statement(f"""
        {for_update("m")} SKIP LOCKED
 """)
 """`FIRST_MESSAGES` and `TRY_MESSAGES` in one statement. The subquery takes no locks."""
+
+TRY_NEXT_MESSAGES = Statement(f"""
+    SELECT {_TO_LEASE}, CASE WHEN tried_seq = m.seq THEN attempts ELSE 0 END
+      FROM (SELECT group_id, last_claimed_at FROM {_claimable(":min_priority")}
+               AND (SELECT 1 FROM {_IN_TURN} WHERE ({_DELAY_IS_OVER}) OR ({_TURN_IS_IN_FUTURE}) LIMIT 1) IS NULL
+             ORDER BY last_claimed_at, head LIMIT :limit) AS candidate
+      STRAIGHT_JOIN {{groups}} AS g FORCE INDEX (PRIMARY) ON g.group_id = candidate.group_id
+      STRAIGHT_JOIN {{messages}} AS m FORCE INDEX (PRIMARY) ON m.seq = {_FIRST}
+     WHERE g.last_claimed_at = candidate.last_claimed_at AND {_IS_FREE} AND NOT {_IS_PINNED}
+     LIMIT :max_groups {for_update("g, m")} SKIP LOCKED
+""")
+"""`CANDIDATES`, `TRY_FREE_GROUPS` and `TRY_FIRST_MESSAGES` in one statement. It finds nothing if a group is outdated.
+
+The subqueries take no locks, and see the rows as they were before the group was locked. So the statement skips a group
+that has been claimed since then: an earlier message, which a redrive has returned, could be hidden from it.
+"""
 
 _NEXT_IN = f"""least(
       coalesce((SELECT min(until) FROM {{groups}} WHERE parked_until = 0 AND until >= {NOW}), {NEVER}),
@@ -136,18 +165,33 @@ LOCK_GROUPS_AND_HEADS = Statement(f"""
 """)
 """Locks each group, and then the message that was leased last in it."""
 
-HOLD = Statement(f"""
-    UPDATE {_MESSAGES} STRAIGHT_JOIN {{groups}} AS g FORCE INDEX (PRIMARY) ON g.group_id = m.group_id
+_HOLD = """STRAIGHT_JOIN {groups} AS g FORCE INDEX (PRIMARY) ON g.group_id = m.group_id
        SET m.locked_by = :holder, m.lock_expiry = :until, g.head = m.seq, g.holder = :holder, g.until = :until,
-           g.parked_until = :parked_until, g.last_claimed_at = coalesce(:claimed_at, g.last_claimed_at)
+           g.parked_until = :parked_until, g.last_claimed_at = coalesce(:claimed_at, g.last_claimed_at)"""
+
+HOLD = Statement(f"""
+    UPDATE {_MESSAGES} {_HOLD}
 """)
 """Sets the lease or the delay of messages, in their own rows and in those of their groups."""
+
+HOLD_ONE = Statement(f"""
+    UPDATE {{messages}} AS m {_HOLD}
+     WHERE m.seq = :seq
+""")
+"""As `HOLD`, without the temporary table that a list needs."""
 
 SET_ATTEMPTS = Statement("UPDATE {groups} SET tried_seq = :seq, attempts = :attempts WHERE group_id = :group_id")
 
 FREE_GROUPS = Statement(f"UPDATE {_GROUPS} SET holder = NULL, until = NULL, parked_until = 0")
 
 DELETE = Statement(f"DELETE m FROM {_MESSAGES}")
+
+FREE_LEASED_GROUP = Statement("""
+    UPDATE {groups} SET holder = NULL, until = NULL, parked_until = 0
+     WHERE group_id = :group_id AND head = :seq AND holder = :holder AND until = :until
+""")
+
+DELETE_LEASED = Statement("DELETE FROM {messages} WHERE seq = :seq AND locked_by = :holder AND lock_expiry = :until")
 
 LOCK_UNCLAIMED = Statement(f"SELECT 1 FROM {{messages}} WHERE seq = :seq AND NOT {states.has_worker()} FOR UPDATE")
 
