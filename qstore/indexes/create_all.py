@@ -19,16 +19,15 @@ def create_indexes_with(metadata: MetaData) -> None:
     if not event.contains(metadata, "before_create", _before_create_all):
         event.listen(metadata, "before_create", _before_create_all, insert=True)
         event.listen(metadata, "after_create", _after_create_all)
-    _check_single_indexes()
 
 
 @cache
-def _check_single_indexes() -> None:
+def check_single_indexes() -> None:
+    """Let `Index.create` and `Table.create` refuse an index too."""
     event.listen(Index, "before_create", _before_create_index)
 
 
 def _before_create_index(index: Index, connection: Connection, **_: Any) -> None:
-    """Refuse an index also in `Index.create` and `Table.create`."""
     if index.table is not None and is_of_application(index) and isinstance(connection, Connection):
         refuse_harmful(index, index.table)
         definition = definition_of(index, index.table)

@@ -10,6 +10,7 @@ from sqlalchemy import JSON, Column, Dialect, Index, Table
 from sqlalchemy.schema import conv
 
 from qstore.errors import BackendUnsupported, InvalidInput, short_repr
+from qstore.formats import LOCALKV, LOCALQUEUE, TRANSPORT
 from qstore.formats.format import DEAD_LETTERS
 from qstore.formats.naming import MYSQL
 from qstore.localkv.models import KvEntryV2
@@ -27,9 +28,9 @@ class _Indexable(NamedTuple):
 
 
 INDEXABLE = {
-    "transport": _Indexable(TransportMessage, "payload"),
-    "localqueue": _Indexable(QueueMessage, "payload"),
-    "localkv": _Indexable(KvEntryV2, "value_json"),
+    TRANSPORT.store: _Indexable(TransportMessage, "payload"),
+    LOCALQUEUE.store: _Indexable(QueueMessage, "payload"),
+    LOCALKV.store: _Indexable(KvEntryV2, "value_json"),
 }
 
 

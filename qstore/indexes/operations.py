@@ -42,7 +42,7 @@ class IndexOperation(MigrateOperation):
         Args:
             operations: Alembic passes this. Leave it out in `op.create_qstore_index(…)`.
             name: The name of the index.
-            store: `"transport"`, `"localqueue"` or `"localkv"`.
+            store: The kind of store: `transport`, `localqueue` or `localkv`.
             parts: The names of columns, and fields such as `{"field": ["order_id"], "conversion": "as_integer"}`.
             prefix: The prefix of the tables, as in `create_qstore`.
             schema: The schema on PostgreSQL, or the database on MySQL.
@@ -63,7 +63,7 @@ class IndexOperation(MigrateOperation):
         Args:
             operations: Alembic passes this. Leave it out in `op.drop_qstore_index(…)`.
             name: The name of the index.
-            store: `"transport"`, `"localqueue"` or `"localkv"`.
+            store: The kind of store: `transport`, `localqueue` or `localkv`.
             prefix: The prefix of the tables, as in `create_qstore`.
             schema: The schema on PostgreSQL, or the database on MySQL.
 

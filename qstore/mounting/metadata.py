@@ -15,6 +15,7 @@ from qstore.backends import commit_writes, savepoints
 from qstore.common.validation import check_int
 from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
 from qstore.formats.naming import Naming
+from qstore.indexes.create_all import check_single_indexes
 from qstore.mounting.arguments import check_names, check_prefixes, check_tables, wanted_formats, wanted_stores
 from qstore.mounting.classes import use_format
 from qstore.mounting.mounted import MountedStores
@@ -97,6 +98,7 @@ def mount(
         context.naming.name(store, ALL_STORES[store].format.tables[-1])
         for (store, _), context in mounted._contexts.items()
     )
+    check_single_indexes()
     # The first topic can come during a request, and SQLAlchemy forbids adding a listener while its event runs.
     with suppress(BackendUnsupported):  # topics and tasks raise this again
         commit_writes.add_listeners()

@@ -159,10 +159,11 @@ engine.dispose()
 
 
 @pytest.mark.slow
-def test_a_mount_changes_no_engine_and_no_class_except_for_five_listeners_of_sessions(tmp_path: Path) -> None:
+def test_a_mount_changes_no_engine_and_no_class_except_for_six_listeners(tmp_path: Path) -> None:
     command = [sys.executable, "-c", FIRST_MOUNT, f"sqlite:///{tmp_path}/shop.sqlite"]
     assert subprocess.check_output(command, text=True).splitlines() == [
         "first mount:",
+        "Index before_create",
         "Session after_transaction_create",
         "Session before_commit",
         "Session after_commit",
