@@ -46,7 +46,7 @@ def with_search(comparison: Sql, text: str) -> Sql:
 def _compile(element: Any, compiler: SQLCompiler, **options: Any) -> str:
     comparison: str = compiler.visit_binary(element, **options)  # type: ignore[no-untyped-call]
     source = source_of(element.left.json)
-    if source is None or not _requires(current_where(compiler), element):
+    if source is None or not _requires(current_where(compiler, options), element):
         return comparison
     search = compiler.process(_may_contain(source, element.right), **options)
     if compiler.dialect.name == "sqlite":  # it reverses the conditions that it moves into a subquery

@@ -51,6 +51,7 @@ NAMES = {
         "column_keys",
         "ctes",
         "dml_compile_state",
+        "from_linter",
         "selectable",
         "stack",
     ],

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping
 from typing import Any
 
 from sqlalchemy import ColumnElement
@@ -22,8 +22,11 @@ class Inline[T: Hashable](ColumnElement[Any]):
         self.value = value
 
 
-def current_where(compiler: SQLCompiler) -> ColumnElement[Any] | None:
-    """Return the WHERE clause of the innermost statement that is being compiled. None if it has none."""
-    if not compiler.stack:  # a single expression, as in DDL
+def current_where(compiler: SQLCompiler, options: Mapping[str, Any]) -> ColumnElement[Any] | None:
+    """Return the WHERE clause of the innermost statement. None while another part of it, such as HAVING, is compiled.
+
+    Only WHERE and ON are compiled with the option `from_linter`.
+    """
+    if not compiler.stack or "from_linter" not in options:
         return None
     return getattr(compiler.stack[-1]["selectable"], "whereclause", None)

@@ -249,6 +249,15 @@ def test_a_missing_field_stays_unknown_in_each_other_place(connection):
     assert len(connection.execute(joined).all()) == 1
 
 
+@pytest.mark.parametrize("connection", ["sqlite", POSTGRESQL], indirect=True)
+def test_a_condition_of_where_can_also_stand_in_a_grouped_query(connection):
+    store(connection, '{"code": "a"}', '{"code": "b"}')
+    code = Message.payload["code"].as_string()
+    is_wanted = code == "a"
+    query = select(is_wanted, func.count()).where(is_wanted).group_by(code).having(is_wanted)
+    assert connection.execute(query).all() == [(True, 1)]
+
+
 def test_a_search_finds_a_call_by_an_argument(connection):
     mail.send_many(connection, [{"to": "ada"}, {"to": "bob"}, {"to": 'a"b'}])
     with Session(connection) as session:
