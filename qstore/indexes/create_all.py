@@ -10,7 +10,7 @@ from sqlalchemy import Connection, Index, MetaData, Table, event, inspect
 
 from qstore.indexes.ddl import create_statements
 from qstore.indexes.declared import TAKEN, declared_indexes, differences
-from qstore.indexes.definition import definition_of, is_of_application, refuse_harmful
+from qstore.indexes.definition import definition_of, is_indexable, is_of_application, refuse_harmful
 from qstore.migrate.lock import atomic
 
 
@@ -40,7 +40,8 @@ def _before_create_all(metadata: MetaData, connection: Connection, tables: Seque
     if not isinstance(connection, Connection):  # a mock, which prints SQLAlchemy's own DDL
         return
     for table in _with_indexes(metadata):
-        differences(connection, table)
+        if table in tables or is_indexable(table):
+            differences(connection, table)
     for table in _with_indexes(metadata):
         if table in tables:
             table.info[TAKEN] = declared_indexes(table)
@@ -52,7 +53,8 @@ def _after_create_all(metadata: MetaData, connection: Connection, **_: Any) -> N
         return
     for table in _with_indexes(metadata):
         table.indexes.update(table.info.pop(TAKEN, ()))
-        _create_missing(connection, table)
+        if is_indexable(table):
+            _create_missing(connection, table)
 
 
 def _create_missing(connection: Connection, table: Table) -> None:
@@ -63,12 +65,13 @@ def _create_missing(connection: Connection, table: Table) -> None:
     with atomic(connection, naming):
         outdated, missing = differences(connection, table)  # another process can have created them
         changed = {definition.name for definition in outdated}  # `create_all` changes nothing that exists
-        for index, definition in missing.items():
-            if definition is None:
-                index.create(connection)
-            elif definition.name not in changed:
+        for definition in missing.values():
+            if definition is not None and definition.name not in changed:
                 for statement in create_statements(definition, naming, connection.dialect.name):
                     connection.execute(statement)
+    for index, definition in missing.items():  # outside of `atomic`, for `postgresql_concurrently`
+        if definition is None:
+            index.create(connection)
 
 
 def _with_indexes(metadata: MetaData) -> Iterator[Table]:

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from sqlalchemy import Connection, Index, Table
 
 from qstore.compat.sqlalchemy.indexes import is_wanted_on
 from qstore.indexes.ddl import existing_indexes
-from qstore.indexes.definition import Definition, definition_of, is_indexable, is_of_application, refuse_harmful
+from qstore.indexes.definition import (
+    Definition,
+    definition_of,
+    is_indexable,
+    is_of_application,
+    name_of,
+    refuse_harmful,
+)
 
 TAKEN = "qstore_taken_indexes"
 """A key of `Table.info`: the indexes that are out of `Table.indexes` while `create_all` runs."""
@@ -29,8 +37,10 @@ def declared_indexes(table: Table) -> list[Index]:
     return sorted(filter(is_of_application, indexes), key=lambda index: str(index.name))
 
 
-def differences(connection: Connection, table: Table) -> Differences:
-    """Compare the indexes of a mounted table. Raises the refusal of a missing index that must not be created."""
+def differences(
+    connection: Connection, table: Table, is_included: Callable[[Index], bool] = lambda _: True
+) -> Differences:
+    """Compare the indexes of a mounted table. Raises the refusal of an included index that must not be created."""
     declared = declared_indexes(table)
     if not declared and not is_indexable(table):
         return Differences([], {})
@@ -38,17 +48,16 @@ def differences(connection: Connection, table: Table) -> Differences:
     existing = existing_indexes(connection, table.name, naming.translated(connection.get_execution_options()).schema)
     outdated = {name: Definition(name, store, parts) for name, parts in existing.items() if parts is not None}
     definitions = {index: definition_of(index, table) for index in declared}
-    # A reflection into the metadata adds each index a second time, and a field then has only its SQL.
-    defined = {definition.name for definition in definitions.values() if definition is not None}
+    # A notebook can declare an index twice. So does a reflection into the metadata, where a field has only its SQL.
+    by_name = {name_of(index): index for index in sorted(declared, key=lambda index: definitions[index] is not None)}
     missing = {}
-    for index, definition in definitions.items():
-        name = str(index.name)
-        if definition is None and name in defined:
-            continue
+    for name, index in sorted(by_name.items()):
+        definition = definitions[index]
         is_changed = definition is not None and existing.get(name) not in (None, definition.parts)
-        if not is_changed:
+        is_missing = (is_changed or name not in existing) and is_wanted_on(index, connection) and is_included(index)
+        if not is_missing:
             outdated.pop(name, None)
-        if (is_changed or name not in existing) and is_wanted_on(index, connection):
+        else:
             refuse_harmful(index, table)
             if definition is not None:
                 definition.refuse_unsupported(connection.dialect)

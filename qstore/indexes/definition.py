@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from hashlib import md5
 from typing import Any, Literal, NamedTuple, Never, NotRequired, TypedDict
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError, with_config
@@ -18,6 +19,9 @@ from qstore.localqueue.models import QueueMessage
 from qstore.orm.fields import ConvertedField, convert, converted_field, why_unindexable
 from qstore.orm.functions import Sql
 from qstore.transport.models import TransportMessage
+
+LONGEST_NAME = 63
+"""The limit of PostgreSQL. It applies on each database, because they share a revision."""
 
 
 class _Indexable(NamedTuple):
@@ -116,6 +120,15 @@ def is_of_application(index: Index) -> bool:
     return not naming.native and not str(index.name).startswith(naming.name(store, "idx_"))
 
 
+def name_of(index: Index) -> str:
+    """Return the name of an index. A long name from a naming convention is shortened, as SQLAlchemy does that."""
+    name = str(index.name)
+    if isinstance(index.name, conv) and len(name) > LONGEST_NAME:
+        digest = md5(name.encode(), usedforsecurity=False).hexdigest()
+        return f"{name[: LONGEST_NAME - 8]}_{digest[-4:]}"
+    return name
+
+
 def definition_of(index: Index, table: Table) -> Definition | None:
     """Return the definition of an application's index. None if it has further SQL or options, such as a WHERE."""
     parts: list[Part] = []
@@ -134,7 +147,7 @@ def definition_of(index: Index, table: Table) -> Definition | None:
     if any(option is not None and option is not False for option in index.dialect_kwargs.values()):
         return None
     _, store = table.info["qstore"]
-    return Definition(str(index.name), store, parts)
+    return Definition(name_of(index), store, parts)
 
 
 def refuse_harmful(index: Index, table: Table) -> None:

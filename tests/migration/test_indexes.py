@@ -152,6 +152,26 @@ def test_autogenerate_asks_include_object(tmp_path, sqlite):
     for shop in (Shop(), Shop(None)):
         directory = tmp_path / f"revisions{id(shop)}"
         Revisions(directory, shop.metadata, include_object=lambda found, *_: found.name != "by_order").check(sqlite)
+    Revisions(tmp_path / "names", Shop(None).metadata, include_name=lambda name, *_: name != "by_order").check(sqlite)
+
+
+def test_an_index_that_is_left_out_is_not_refused(tmp_path, sqlite):
+    Shop(None).metadata.create_all(sqlite)
+    shop = Shop(None)
+    Index("by_death", shop.stores.QueueDeadLetter.dead_at)
+    shop.metadata.create_all(sqlite, tables=[shop.orders])
+    revisions = Revisions(tmp_path / "revisions", shop.metadata, include_object=lambda _, name, *__: name != "by_death")
+    revisions.check(sqlite)
+
+
+def test_a_long_name_of_a_convention_is_shortened_and_a_repeated_declaration_counts_once(tmp_path, empty_engine):
+    metadata = MetaData(naming_convention={"ix": "ix_%(table_name)s_%(constraint_name)s"})
+    message = qstore.mount(metadata).QueueMessage
+    for _ in range(2):
+        Index("by_the_number_of_the_order_that_has_sent_it", message.payload["order_id"].as_integer())
+    metadata.create_all(empty_engine)
+    assert [len(name) for name in indexes(empty_engine)] == [60]
+    Revisions(tmp_path / "revisions", metadata).check(empty_engine)
 
 
 def test_a_script_creates_and_drops_the_index(tmp_path, sqlite, empty_engine):
