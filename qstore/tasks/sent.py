@@ -7,8 +7,14 @@ from dataclasses import dataclass
 from qstore.calls.records import CallStatus
 
 
+class _Written:
+    """Holds weak references to the transaction of a send. They are no field, so no copy or stored result has them."""
+
+    __slots__ = ("_transactions",)
+
+
 @dataclass(frozen=True, slots=True)
-class Sent:
+class Sent(_Written):
     """The result of `send`. Pass it, or its `ref`, to `tasks.status`, `tasks.cancel`, `Task.result` or `after=`.
 
     Attributes:

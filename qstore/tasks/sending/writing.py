@@ -14,7 +14,9 @@ from dataclasses import replace
 from itertools import groupby
 from operator import attrgetter
 
-from qstore.backends.binds import CallerTransaction
+from sqlalchemy import Connection
+
+from qstore.backends.binds import CallerTransaction, write_for
 from qstore.calls.deadlines import until_deadline
 from qstore.calls.dependencies import PARKED_FOR, Dependencies
 from qstore.calls.origins import Origins
@@ -24,6 +26,7 @@ from qstore.errors import InvalidInput
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sending import deduplication
 from qstore.tasks.sending.message import OutgoingMessage
+from qstore.tasks.sending.open_dependencies import refuse_open
 from qstore.tasks.sent import Sent
 from qstore.transport import TransportRepository
 
@@ -36,6 +39,7 @@ def write(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> li
     """
     if len(messages) == 1 and messages[0].is_plain:
         return [_write_plain(transaction, messages[0])]
+    _refuse_open_dependencies(transaction, messages)
     messages = _without_repeated_keys(messages)
     for message in messages:
         if message.options.is_ordered:  # a localqueue checks the size itself
@@ -65,6 +69,18 @@ def write(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> li
         raise
     _record_origins(stores, messages, sent)
     return [sent[message] for message in messages]
+
+
+def _refuse_open_dependencies(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> None:
+    for tasks, batch in groupby(messages, attrgetter("tasks")):
+        dependencies = {transactions for message in batch for transactions in message.options.after_transactions}
+        if not dependencies:
+            continue
+        if isinstance(transaction, Connection):
+            own = transaction
+        else:
+            own = transaction.connection(bind_arguments={"clause": write_for(tasks.stores.naming)})
+        refuse_open(dependencies, own)
 
 
 def _record_origins(
