@@ -258,3 +258,21 @@ def test_max_payload_allows_a_larger_call_in_an_ordered_queue(app: Application) 
     task_of(app, str, queue="orders").send(app.engine, "a" * 2**24)
 
     assert len(app.waiting("orders")) == 1
+
+
+def test_a_parameter_whose_default_is_none_takes_none(app):
+    @app.task()
+    def greet(user_id: int = None) -> None:  # type: ignore[assignment]  # noqa: RUF013  as in many older jobs
+        app.calls.append(user_id)
+
+    greet.send(app.engine, user_id=None)
+    greet.send(app.engine, user_id=17)
+    with pytest.raises(qstore.InvalidType, match="user_id"):
+        greet.send(app.engine, user_id="seventeen")
+    app.drain()
+    assert app.calls == [None, 17]
+
+
+def test_a_huge_integer_is_refused_before_it_is_converted(app):
+    with pytest.raises(qstore.InvalidInput, match="found over 100,000"):
+        app.recorder().send(app.engine, {"numbers": [1 << 4_000_000]})
