@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from itertools import batched
 from typing import Any, NamedTuple
 
@@ -100,6 +101,14 @@ def reached_link(
     conditions = [or_(*some) for some in batched(deleted, _CONDITIONS_IN_QUERY, strict=False)]
     left = deque((table, target, condition) for condition in conditions)
     seen = defaultdict[Link, set[Any]](set)
+
+    @cache
+    def deleted_anyway(link: Link, model: Mapper[Any]) -> set[Any]:
+        """Return the keys of the watched rows that the statement or its flush deletes."""
+        is_own_table = link.key.table is table
+        keys = _values(connection, list(target.primary_key), conditions) if is_own_table else set()
+        return keys | {instance_state(row).identity for row in objects if isinstance(row, model.class_)}
+
     while left:
         parent, source, condition = left.popleft()
         for link in links.get(parent, ()):
@@ -111,9 +120,7 @@ def reached_link(
             if link.model is None:
                 left.extend((link.key.table, link.key.table, children) for children in batches)
             elif batches:
-                is_own_table = link.key.table is table  # the statement can delete these rows itself
-                own = _values(connection, list(target.primary_key), conditions) if is_own_table else set()
-                own |= {instance_state(row).identity for row in objects if isinstance(row, link.model.class_)}
+                own = deleted_anyway(link, link.model)
                 if any(_has_watched_row(connection, link, link.model, children, own) for children in batches):
                     return link
     return None

@@ -1,7 +1,8 @@
 """A session refuses a deletion whose `ON DELETE` would reach a watched row."""
 
 import pytest
-from sqlalchemy import ForeignKey, bindparam, delete, func, select
+from sqlalchemy import ForeignKey, bindparam, delete, event, func, select
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 import qstore
@@ -120,6 +121,32 @@ def test_rows_whose_objects_the_same_flush_deletes_do_not_count(gallery):
     watching(gallery, delete_all, deleted=True)
 
     assert len(gallery.waiting()) == 2
+
+
+def test_the_check_reads_the_deleted_rows_only_once(gallery):
+    with gallery.sessions.begin() as session:
+        session.add_all(Photo(id=id, album_id=1) for id in range(100, 400))
+    statements = []
+
+    def delete_all(session):
+        for photo in session.scalars(select(Photo)).all():
+            session.delete(photo)
+        event.listen(session.connection(), "before_cursor_execute", lambda *sent: statements.append(sent[2]))
+        session.flush()
+
+    watching(gallery, delete_all, deleted=True)
+
+    conditions = 7  # of up to 50 rows each
+    assert sum(statement.startswith("SELECT") for statement in statements) <= 3 * conditions
+
+
+def test_the_error_of_a_missing_table_names_muted(gallery):
+    Base.metadata.tables["cascading_photos"].drop(gallery.engine)
+    try:
+        with pytest.raises(DBAPIError, match=r"tasks\.muted"):
+            watching(gallery, lambda session: DELETIONS["statement"](session, OWNER), deleted=True)
+    finally:
+        Base.metadata.create_all(gallery.engine)
 
 
 def test_a_key_to_a_table_that_is_not_imported_breaks_no_other_write(each_app):
