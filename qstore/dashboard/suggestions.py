@@ -5,14 +5,18 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from difflib import get_close_matches
+from functools import cache
 from itertools import islice
 from typing import NamedTuple
 
 from qstore.calls.filter import CallFilter
 from qstore.calls.reading import CallReader
-from qstore.dashboard.call_search import search_for, task_and_values, with_argument, with_task
+from qstore.calls.records import CallPage
+from qstore.dashboard.call_search import call_filter, search_for, task_and_values, with_argument, with_task
 from qstore.dashboard.masking import is_secret
+from qstore.errors import InvalidInput
 
 MOST_SIMILAR = 8
 
@@ -43,32 +47,48 @@ def suggestions_for(task: str, conditions: Mapping[str, str], names: Sequence[st
 
 
 def argument_searches(
-    reader: CallReader, conditions: Mapping[str, str], names: Sequence[str], seconds: float
+    reader: CallReader, conditions: Mapping[str, str], names: Sequence[str], now: datetime, seconds: float
 ) -> dict[str, dict[str, str]]:
-    """For a search such as `charge 17`, return a search with each argument of the task's newest call, by its text.
+    """For a search such as `charge 17`, return the searches with the name of an argument that find a call, by text.
 
-    A number counts before other words. Without a task, it is suggested for each argument that is a number.
+    It tries the arguments of the newest call of each similar task. A number counts before other words. Without a task,
+    it is tried for each argument that is a number.
     """
     task, values = task_and_values(conditions)
     numbers = [value.removeprefix("#") for value in values if value.removeprefix("#").isdigit()]
     if not values or len(task or "") > LONGEST_COMPARED:
         return {}
     if task is not None:
-        tasks = [task] if task in names else _similar(task, names)[:1] or [task]
+        tasks = [task] if task in names else _similar(task, names) or [task]
     else:
         tasks = list(names) if numbers and "=" not in conditions["search"] else []
     [value, *_] = numbers or values
     deadline = time.monotonic() + seconds
+
+    def newest(chosen: CallFilter) -> CallPage:
+        return reader.find(chosen, 1, seconds=max(deadline - time.monotonic(), 0))
+
+    def may_find(search: Mapping[str, str]) -> bool:
+        try:
+            page = newest(call_filter(search, now, show_payloads=True))
+        except InvalidInput:  # as for a masked value
+            return False
+        return bool(page.calls) or page.is_cut
+
+    @cache
+    def any_call_has(argument: str) -> bool:
+        """Many tasks share the name of an argument, so one search can rule out all of them."""
+        return len(tasks) == 1 or may_find({"search": search_for(argument, value)})
+
     searches: dict[str, dict[str, str]] = {}
     for name in tasks:
-        left = deadline - time.monotonic()
-        if left <= 0 or len(searches) >= MOST_SIMILAR:
+        if time.monotonic() >= deadline or len(searches) >= MOST_SIMILAR:
             break
-        for call in reader.find(CallFilter(task=name), 1, seconds=left).calls:
+        for call in newest(CallFilter(task=name)).calls:
             for argument, example in (call.arguments or {}).items():
                 search = with_argument(conditions, name, argument, value)
-                can_fit = task is not None or str(example).isdigit()
-                if can_fit and not is_secret(argument) and search != conditions:
+                can_fit = not is_secret(argument) and (task is not None or str(example).isdigit())
+                if can_fit and search != conditions and any_call_has(argument) and may_find(search):
                     searches[f"{name} {search_for(argument, value)}"] = search
     return dict(islice(searches.items(), MOST_SIMILAR))
 

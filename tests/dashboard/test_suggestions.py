@@ -30,6 +30,14 @@ def charge(customer: str) -> None:
     raise KeyError(customer)
 
 
+@tasks.task(name="charge_back")
+def charge_back(dispute_id: int) -> None: ...
+
+
+@tasks.task(name="charge_card")
+def charge_card(a: int, b: int, c: int, d: int, e: int, f: int, g: int, h: int, order_id: int) -> None: ...
+
+
 @pytest.fixture
 def engine(empty_engine):
     metadata.create_all(empty_engine)
@@ -77,6 +85,17 @@ def test_a_search_beyond_the_limit_is_refused(engine):
 def test_a_dashboard_that_hides_arguments_does_not_suggest_to_search_them(engine):
     with browsing(engine, show_payloads=False) as visit:
         assert "name=value" not in visit("calls?search=karen").text
+        assert "order_id=17" not in visit("calls?search=charge+4711").text
+
+
+@pytest.mark.parametrize("search", ["charge_+4711", "4711"])
+def test_each_suggested_argument_finds_a_call(engine, search):
+    charge_back.send(engine, dispute_id=1)
+    call = charge_card.send(engine, 1, 2, 3, 4, 5, 6, 7, 8, order_id=4711)
+    with browsing(engine) as visit:
+        page = visit(f"calls?search={search}")
+        assert [text for _, text in page.links if text.endswith("=4711")] == ["charge_card order_id=4711"]
+        assert refs_on(visit(page.link("charge_card order_id=4711"))) == {call.ref}
 
 
 def test_a_known_task_without_a_match_leads_to_all_its_calls(engine):
