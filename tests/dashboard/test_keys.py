@@ -46,7 +46,7 @@ def test_bars_are_ranked_by_keys_and_values(empty_engine):
 @pytest.mark.parametrize("empty_engine", ["sqlite", POSTGRESQL, MYSQL], indirect=True)
 def test_only_the_first_word_of_a_key_is_shown_however_many_keys_share_more(empty_engine):
     kv = Shop(empty_engine).keys
-    kv.put_many(ten_keys("session:abc:") | ten_keys("flask_cache_abc/") | ten_keys("abc1:") | ten_keys("cache:abc:"))
+    kv.put_many(ten_keys("session:abc:") | ten_keys("flask_cache_abc/") | ten_keys("abc123:") | ten_keys("cache:abc:"))
     kv.put_many(dict.fromkeys(["reset/abc", "abc", f"{'abc' * 9}:"], b"x"))
     with browsing(empty_engine) as visit:
         page = visit("keys?prefix=session:")
@@ -56,10 +56,27 @@ def test_only_the_first_word_of_a_key_is_shown_however_many_keys_share_more(empt
         "flask_cache_ 180 B 10",
         "cache: 120 B 10",
         "reset/ 10 B 1",
-        "other keys 103 B 12",
+        "other keys 123 B 12",
     ):
         assert bar in page.text
     assert "qstore kv prefixes" in page.text
+
+
+def test_a_short_first_word_can_have_one_or_two_digits(shop):
+    shown = ["oauth2:", "s3/", "i18n:"]
+    hidden = ["17:", "2fa:", "k9s8t7:", "x7KqLmNpRsTuV:"]
+    shop.keys.put_many({f"{word}secret": b"x" for word in [*shown, *hidden]})
+    with browsing(shop.engine) as visit:
+        words = visit("keys").text.split()
+    assert [word for word in [*shown, *hidden] if word in words] == shown
+
+
+def test_hidden_payloads_hide_all_but_the_first_word_of_a_topic(shop):
+    shop.keys.topic("chat:secret-room", int).publish(1)
+    with browsing(shop.engine, show_payloads=False) as visit:
+        page = visit("keys")
+    assert "chat:(hidden) 1" in page.text
+    assert "secret-room" not in page.source
 
 
 def test_hidden_payloads_hide_owners_and_all_but_the_first_word_of_a_lock(shop):

@@ -37,7 +37,11 @@ LONGEST_OWNER = 4096
 MOST_GROUPS = 1000
 """The number of the largest prefixes among which `first_words` looks for words."""
 
-_FIRST_WORD = re.compile(rf"{FLASK_CACHE_PREFIX}|(?:[^\W\d]|[-.]){{1,24}}[:/]")
+_LETTER = r"(?:[^\W\d]|[-.])"
+_WITH_DIGITS = rf"(?=[^:/]{{2,12}}[:/]){_LETTER}+(?:\d{_LETTER}*){{1,2}}"
+"""Matches a word such as `oauth2`. It must be shorter than other words, because a token can also have few digits."""
+
+_FIRST_WORD = re.compile(rf"{FLASK_CACHE_PREFIX}|(?:{_LETTER}{{1,24}}|{_WITH_DIGITS})[:/]")
 
 _FIGURES = """count(*), sum(size) AS bytes, sum(CASE WHEN expires_at <= :now THEN 1 ELSE 0 END),
       count(*) - count(expires_at)"""
