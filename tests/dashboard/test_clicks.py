@@ -150,21 +150,40 @@ def test_calls_that_keep_failing_are_cancelled(page, engine):
     expect(page.get_by_role("status")).to_have_text("Cancelled 3 calls.")
 
 
-def test_the_form_of_an_earlier_wait_does_not_answer_the_next_wait(page, engine):
-    def waits_in(name):
-        return [step.name for step in tasks.steps(engine, sent) if step.finished_at is None] == [name]
+def waits_in(engine, sent, name):
+    open_steps = [step.name for step in tasks.steps(engine, sent) if step.finished_at is None]
+    return open_steps == [name] and tasks.status(engine, sent).waits_for
 
+
+def test_the_form_of_an_earlier_wait_does_not_answer_the_next_wait(page, engine):
     sent = pay.send(engine)
-    wait_until(lambda: waits_in("first") and tasks.status(engine, sent).waits_for)
+    wait_until(lambda: waits_in(engine, sent, "first"))
     page.goto(f"call?ref={sent.ref}")
     page.get_by_label("Value as JSON").fill("2")
     tasks.signal(engine, "paid", 1)
-    wait_until(lambda: waits_in("second") and tasks.status(engine, sent).waits_for)
+    wait_until(lambda: waits_in(engine, sent, "second"))
 
     button(page, "Send signal").click()
 
     expect(page.get_by_text("that the page showed has ended")).to_be_visible()
-    assert waits_in("second")
+    assert waits_in(engine, sent, "second")
+
+
+def test_a_refresh_keeps_a_typed_value_only_for_its_own_wait(page, engine):
+    sent = pay.send(engine)
+    wait_until(lambda: waits_in(engine, sent, "first"))
+    page.goto(f"call?ref={sent.ref}")
+    field = page.get_by_label("Value as JSON")
+    field.fill("2")
+    field.blur()
+    refresh(page)
+    assert field.input_value() == "2"
+
+    tasks.signal(engine, "paid", 1)
+    wait_until(lambda: waits_in(engine, sent, "second"))
+    refresh(page)
+
+    assert field.input_value() == ""
 
 
 def test_a_confirmation_is_shown_again_with_a_new_effect(page, engine):

@@ -61,7 +61,8 @@ function show(page) {
   for (const old of main.querySelectorAll("details[id], input[id], select[id]")) {
     const fresh = page.getElementById(old.id);
     const property = old.matches("details") ? "open" : "value";
-    if (fresh) fresh[property] = old[property];
+    // The address of a form says what it acts on. A value that was typed for one wait must not answer the next.
+    if (fresh && fresh.form?.getAttribute("action") === old.form?.getAttribute("action")) fresh[property] = old[property];
   }
   const focused = document.activeElement;
   const wanted = main.contains(focused) && focused.matches(FOCUSABLE) ? purpose(focused) : null;
