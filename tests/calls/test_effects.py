@@ -199,7 +199,8 @@ def test_no_effect_is_announced_for_now_that_another_dependency_holds_back(app):
     shop.settle()
     assert not any(announced(first).values())
     assert "2 waiting calls will never start" in first
-    assert "2 waiting calls will be released once no other dependency is left" in first
+    assert "1 waiting call will be released once no other dependency is left" in first
+    assert "1 workflow in wait_for will get an error once no other dependency is left, and may run undos" in first
     assert list(shop.states().values()).count("queued") == 4
 
     second = announced(shop.command("cancel {deposit.ref}").stderr)

@@ -10,6 +10,7 @@ from sqlalchemy import MetaData
 from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
+from qstore import steps
 from tests.support.dashboard_calls import act, counted
 from tests.support.dashboard_pages import browsing
 
@@ -51,6 +52,17 @@ def remind(session: Session) -> None:
     notify.send(session)
     session.commit()
     raise LookupError("no address")
+
+
+@tasks.task(atomic=False, max_attempts=1)
+def fulfil(session: Session) -> None:
+    steps.run("confirm", lambda: notify.send(session))
+    steps.run("announce", lambda: [notify.send(session), notify.send(session), pay.send(session)])
+    try:
+        steps.run("pack", fail)
+    except OSError:
+        steps.run("refund", lambda: None)
+        raise
 
 
 @pytest.fixture
@@ -104,6 +116,18 @@ def test_a_retry_asks_first_if_it_repeats_a_stored_commit(engine):
         assert states(engine, [call]) == ["dead"]
         visit(page.forms[0], "POST")
     assert states(engine, [call]) == ["queued"]
+
+
+@pytest.mark.parametrize("query", ["retry-steps&queue=default&id=1", "retry&state=dead"])
+def test_a_retry_from_a_step_names_the_cleanup_and_counts_the_calls_of_the_repeated_steps(engine, query):
+    fulfil.send(engine)
+    work(engine)
+    with browsing(engine) as visit:
+        from_announce = visit(f"confirm?action={query}&from_step=announce").text
+        from_pack = visit(f"confirm?action={query}&from_step=pack").text
+    assert "have sent 3 calls: 1 dead, 2 succeeded." in from_announce
+    assert "The retry does not reverse these cleanup steps: 'refund' of default:1." in from_pack
+    assert "have sent" not in from_pack
 
 
 def test_the_affected_calls_are_named_without_their_arguments_if_payloads_are_hidden(engine, order):
