@@ -4,6 +4,7 @@ import time
 
 import pytest
 from sqlalchemy import MetaData, text
+from sqlalchemy.orm import sessionmaker
 
 import qstore
 from qstore.activity.records import Presence, RunningMessage, Total
@@ -89,6 +90,16 @@ def test_one_lost_worker_is_one_finding(site, ending):
 
     assert "1 thing needs attention" in page
     assert "default, orders" in page
+
+
+def test_calls_that_wait_for_a_limit_need_a_worker(site):
+    limited = site.tasks.task(name="limited", limit=qstore.Limit(rate=1, period=86_400))(charge)
+    limited.send_many(site.engine, [{}] * 2)
+    site.tasks.worker(sessionmaker(site.engine)).drain()
+    assert "so no call starts" in site.overview()
+
+    site.heartbeat()
+    assert "All is well" in site.overview()
 
 
 @pytest.mark.parametrize("kind", ["in code", "at run time"])

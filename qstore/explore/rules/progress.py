@@ -42,7 +42,7 @@ def with_progress(
 
 def _has_calls(facts: Facts, browse: Browse) -> bool:
     counts = facts.counts
-    if not (counts.backlog.value or counts.in_flight.value or counts.delayed.value > counts.limited.value):
+    if not (counts.backlog.value or counts.in_flight.value or counts.delayed.value):
         return False
     if facts.workers:
         return True
