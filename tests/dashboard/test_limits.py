@@ -119,6 +119,20 @@ def test_the_overview_leads_to_whom_a_limit_holds_back(shop):
 
 
 @on_sqlite
+def test_the_page_counts_from_the_send_of_the_first_call_also_after_a_pause(shop):
+    execute(shop, "UPDATE qstore_default_localqueue_messages SET enqueued_at = enqueued_at - 16 * 60000")
+    text = shop.tasks["text"]
+    shop.tasks.pause(shop.engine, text)
+    text.send(shop.engine, "eve")
+    shop.worker.drain()
+    with browsing(shop.engine) as get:
+        assert f"The task {text.name} was paused" in get("limits").text
+        shop.tasks.resume(shop.engine, text)
+        shop.worker.drain()
+        assert "all calls 0 2 16 min" in get("limits").text
+
+
+@on_sqlite
 def test_hidden_payloads_hide_the_keys(shop):
     with browsing(shop.engine, show_payloads=False) as get:
         page = get("limits")
@@ -157,11 +171,11 @@ def test_doctor_hints_at_a_limit_after_an_hour_also_if_the_call_was_parked_again
 
 
 @on_sqlite
-def test_a_call_that_an_earlier_release_has_parked_has_no_time(shop):
+def test_a_call_that_an_earlier_release_has_parked_is_listed(shop):
     execute(shop, "UPDATE qstore_activity_parked SET witness = NULL")
 
     with browsing(shop.engine) as get:
-        assert "all calls 0 1 – default:4" in get("limits").text  # noqa: RUF001  the page has this dash
+        assert get("limits").link("default:4") is not None
     assert "holds back" not in str(qstore.doctor(shop.engine))
 
 

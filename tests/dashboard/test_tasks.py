@@ -93,3 +93,15 @@ def test_a_call_waits_until_its_first_attempt(empty_engine):
         assert names(visit("tasks?sort=mean_wait")) == ["c", "b", "a"]
         assert names(visit("tasks?sort=longest_wait")) == ["b", "c", "a"]
         assert "Mean wait3 h 0 min Longest wait5 h 0 min" in visit("task?name=b").text
+
+
+def test_a_retried_dead_call_has_waited_once(empty_engine):
+    shop = Shop(empty_engine)
+    now = shop.keys.now()
+    shop.activity.record(Attempt("mails", 1, None, "a", 1, "dead-lettered", "w", 0, sent_at=now - 3630))
+    shop.activity.record(Attempt("mails", 1, None, "a", 1, "succeeded", "w", 0, sent_at=now - 99_000))
+    shop.activity.record(Attempt("orders", 1, "ada", "a", 1, "succeeded", "w", 0, sent_at=now - 10_830))
+    with browsing(empty_engine) as visit:
+        page = visit("task?name=a")
+    assert "Mean wait2 h 0 min Longest wait3 h 0 min" in page.text
+    assert "of 2 calls" in page.text
