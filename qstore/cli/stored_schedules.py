@@ -77,7 +77,7 @@ def _run_time_cells(row: dict[str, Any], *, with_store: bool) -> tuple[str, ...]
         row["task"],
         row["key"],
         definition_of(row),
-        _time(row["last_tick"]),
+        _time(row["last_tick"]) + (" (skipped)" if row["has_skipped"] else ""),
         _next_tick(row),
         row["last_call"] or "",
         json_line(row["arguments"]) if row["arguments"] else "",

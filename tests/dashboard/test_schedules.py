@@ -1,5 +1,6 @@
 """The page Schedules."""
 
+import time
 from importlib import import_module
 
 import pytest
@@ -91,3 +92,25 @@ def test_no_page_has_hidden_keys_or_arguments(app):
         visit("schedules?prefix=s", status=400)
         visit("confirm?action=remove-schedule&task=report&schedule=secret:1", status=400)
         visit("act?action=run&task=report&schedule=secret:1", "POST", status=400)
+
+
+@pytest.mark.parametrize("empty_engine", ["sqlite"], indirect=True)
+def test_a_schedule_made_at_run_time_says_if_its_last_tick_was_skipped(empty_engine):
+    now = [time.time() - 600]
+    app = Reports(empty_engine, clock=lambda: now[0])
+    app.add(app.report, "ada")
+    queue = app.tasks.repository(empty_engine, "default")
+
+    def tick():
+        previous = app.schedules()[0].last_tick
+        now[0] += 60
+        app.work_until(lambda: app.schedules()[0].last_tick != previous)
+        return visit("schedules").text
+
+    with browsing(empty_engine) as visit:
+        queue.pause()
+        assert "skipped" not in tick()
+        assert "skipped" in tick()
+        assert "(skipped)" in app.command().stdout
+        app.tasks.cancel_all(empty_engine, queue="default")
+        assert "skipped" not in tick()

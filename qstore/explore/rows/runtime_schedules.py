@@ -51,7 +51,7 @@ class Overdue(NamedTuple):
 def matching(
     localkv: Reader, task: str | None, prefix: str, *, after: str = "", size: int = PAGE_OF_VALUES
 ) -> Iterator[dict[str, Any]]:
-    """Yield the values of `COLUMNS`, sorted by task and key. `after`: the `Page.after` of the previous page."""
+    """Yield `COLUMNS` and `has_skipped`, sorted by task and key. `after`: the `Page.after` of the previous page."""
     check_text("prefix", prefix, or_empty=True)
     previous = ScheduleId.of_record_key(RECORDS + check_text("after", after, or_empty=True))
     tasks = None if task is None else [check_text("task", task)]
@@ -138,7 +138,8 @@ def _described(id: ScheduleId, value: bytes) -> dict[str, Any]:
     """Return a row. A damaged record is listed too, so that an operator can remove it."""
     record = _record(id, value)
     if record is None:
-        return {each.name: None for each in COLUMNS} | {"task": id.task, "key": id.key, "is_paused": False}
+        known = {"task": id.task, "key": id.key, "is_paused": False, "has_skipped": False}
+        return {each.name: None for each in COLUMNS} | known
     status = record.status(id)
     row = {each.name: getattr(status, each.name) for each in COLUMNS}
-    return row | {"last_call": record.last_run or record.last_call}
+    return row | {"last_call": record.last_run or record.last_call, "has_skipped": record.has_skipped}
