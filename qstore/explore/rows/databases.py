@@ -142,11 +142,16 @@ def _sizes_on_mysql(connection: Connection, place: StoreLocation) -> tuple[int, 
     return int(connection.scalar(query, {"schema": place.naming.schema, "tables": tables}) or 0), None
 
 
+def _kind_on_mysql(payload: str) -> str:
+    """Double the braces in the literals of the expression, because braces in a statement name its tables."""
+    return kind_on_mysql(payload).replace("{", "{{").replace("}", "}}")
+
+
 _MYSQL = Reads(
     columns=_columns_on_mysql,
     portions=_portions_on_mysql,
     sizes=_sizes_on_mysql,
-    kind=kind_on_mysql,
+    kind=_kind_on_mysql,
     as_bytes="CAST(substr({0}, 1, {size}) AS BINARY)",
     length="octet_length({0})",
     timestamp=from_microseconds("{0}"),
