@@ -2,14 +2,14 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing, contextmanager
 from contextvars import Context, ContextVar
 
 import pytest
 from sqlalchemy import MetaData, NullPool, create_engine, event, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from qstore import mount
+from qstore import StoreBusy, mount
 from qstore.localkv import lock_state
 from qstore.localkv.lock_state import Hold
 from qstore.localkv.locks import Lock
@@ -128,3 +128,69 @@ def test_a_subscriber_polls_by_itself_if_the_watcher_has_no_tenant(kv_url, tenan
 
     with disposed(with_tenants(create_engine(kv_url), *default)) as engine:
         as_tenant(tenants[0], follow, stores.localkv(engine).topic("news", str))
+
+
+@contextmanager
+def locked_table(url, schema):
+    """Lock the table of a tenant's keys, as a migration does."""
+    table = f"{schema}.{stores.KvEntry.__table__.name}"
+    engine = create_engine(url, poolclass=NullPool)
+    with engine.begin() as connection:
+        connection.exec_driver_sql(f"LOCK TABLES {table} WRITE" if engine.name == "mysql" else f"LOCK TABLE {table}")
+        yield
+
+
+@pytest.fixture
+def failed_renewals(monkeypatch):
+    """Let locks be renewed often. Returns the errors of the renewals."""
+    errors, note = [], Hold.note_failed_renewal
+    monkeypatch.setattr(Hold, "until_renewal", lambda _: 0.01)
+
+    def note_failed_renewal(hold, error):
+        note(hold, error)
+        errors.append(error)
+
+    monkeypatch.setattr(Hold, "note_failed_renewal", note_failed_renewal)
+    return errors
+
+
+def wait_for_renewal(localkv):
+    first_expiry = localkv.get_entry("qstore:lock:import").expires_at
+    wait_until(lambda: localkv.get_entry("qstore:lock:import").expires_at > first_expiry)
+
+
+def test_the_locked_table_of_a_tenant_does_not_hold_back_the_renewals_of_another(kv_url, tenants, failed_renewals):
+    with disposed(create_engine(kv_url)) as engine, ExitStack() as stack:
+        north, south = (stores.localkv(engine.execution_options(schema_translate_map={None: name})) for name in tenants)
+        for localkv, name in [(north, "import"), (north, "export"), (south, "import")]:
+            stack.enter_context(localkv.lock(name, ttl=600))
+        with locked_table(kv_url, tenants[0]):
+            wait_until(lambda: len(failed_renewals) >= 12)  # with the usual wait of 5 s each, this would time out
+            wait_for_renewal(south)
+        wait_for_renewal(north)
+    assert {type(error) for error in failed_renewals} == {StoreBusy}
+
+
+def test_an_async_renewal_does_not_keep_its_connection_for_a_locked_table(kv_url, tenants, failed_renewals):
+    def block_renewals():
+        with locked_table(kv_url, tenants[0]):
+            wait_until(lambda: len(failed_renewals) >= 12)  # with the usual wait of 5 s each, this would time out
+
+    async def hold():
+        engine = create_async_engine(async_url(make_url(kv_url)))
+        try:
+            north = stores.localkv(engine.execution_options(schema_translate_map={None: tenants[0]}))
+            async with north.lock("import", ttl=600):
+                await asyncio.to_thread(block_renewals)
+        finally:
+            await engine.dispose()
+
+    asyncio.run(hold())
+    assert {type(error) for error in failed_renewals} == {StoreBusy}
+
+
+def test_one_name_for_two_tenants_is_no_nested_lock(kv_url, tenants):
+    with disposed(with_tenants(create_engine(kv_url))) as engine, tenant.set(tenants[0]):
+        localkv = stores.localkv(engine)
+        with localkv.lock("import"), tenant.set(tenants[1]), localkv.lock("import") as inner:
+            assert inner.is_held

@@ -13,8 +13,11 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 from uuid import uuid4
 
+from sqlalchemy.exc import DBAPIError
+
 from qstore.backends.database.error_kinds import (
     MYSQL_AMBIGUOUS_COLUMN,
+    MYSQL_STATEMENT_TIMEOUT,
     MYSQL_UNKNOWN_COLUMN,
     MYSQL_WRONG_NUMBER_OF_COLUMNS,
     mysql_code,
@@ -178,8 +181,15 @@ def put_if_value(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int 
 
 
 def renew(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int) -> bool:
-    """Set the expiry of a key if it is live and has this value. StoreBusy if its row is locked."""
-    row = tx.row(statements.GET_UNLESS_LOCKED, key=key)
+    """Set the expiry of a key if it is live and has this value. StoreBusy if its row or table is locked."""
+    try:
+        row = tx.row(statements.GET_FOR_RENEWAL, key=key)
+    except DBAPIError as error:
+        if mysql_code(error) != MYSQL_STATEMENT_TIMEOUT:
+            raise
+        raise StoreBusy(
+            f"the table of the key {short_repr(key)} is locked, or the server is overloaded. Nothing was changed"
+        ) from error
     if row is None:
         if exists(tx, key):
             raise StoreBusy(f"another transaction has locked the key {short_repr(key)}. Nothing was changed")

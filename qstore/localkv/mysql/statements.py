@@ -30,7 +30,11 @@ GET_VALUE = Statement(f"SELECT CASE WHEN {_IS_LIVE} THEN value END FROM {{kv}} A
 
 GET_LOCKED = Statement(f"{GET.text} FOR UPDATE")
 
-GET_UNLESS_LOCKED = Statement(f"{GET_LOCKED.text} SKIP LOCKED")
+# SKIP LOCKED still waits for a locked table. Only MariaDB runs the first comment. MySQL's `lock_wait_timeout` is at
+# least a second, so the second comment limits the time of the whole statement there.
+GET_FOR_RENEWAL = Statement(f"""
+    /*M! SET STATEMENT lock_wait_timeout = 0 FOR */
+    SELECT /*+ MAX_EXECUTION_TIME(100) */ {NOW}, e.* FROM {{kv}} AS e WHERE e.key = :key FOR UPDATE SKIP LOCKED""")
 
 EXISTS = Statement(f"SELECT {_IS_LIVE} FROM {{kv}} AS e WHERE e.key = :key")
 
