@@ -12,7 +12,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator
-from contextvars import ContextVar, copy_context
+from contextvars import ContextVar
 from secrets import token_hex
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
@@ -25,6 +25,7 @@ from qstore.backends.database.errors import in_one_line
 from qstore.common.validation import Seconds, check_text, seconds
 from qstore.errors import InvalidInput, LockLost, LockTimeout, QstoreError, StoreBusy
 from qstore.localkv.arguments import LONGEST_KEY, OWN_PREFIX
+from qstore.localkv.lock_blocks import Block, context_without_blocks, enclosing_tokens, open_block
 from qstore.localkv.topics.databases import OPERATIONS
 from qstore.repository.connections import engine_behind, joins_transaction, read_in, store_identity
 from qstore.repository.shared_pools import PoolShare
@@ -104,10 +105,12 @@ class Hold:
         self.value = json.dumps({"token": token_hex(16), "host": socket.gethostname(), "pid": os.getpid()}).encode()
         self.connections = PoolShare(localkv)
         """For renewals and the release, which must not wait for the application's connections."""
-        self._context = copy_context()
+        self._context = context_without_blocks()
         self.localkv = localkv
         self.keeper: LockKeeper | None = None
         """The keeper of the atomic task that has taken the lock."""
+        self.block: Block | None = None
+        """The latest `with` block. An atomic task can enter a kept lock again."""
         self._is_unneeded: Callable[[], bool] = lambda: False
         self._stop_renewals: Callable[[Hold], object] | None = None
         self._retry_at = 0.0
@@ -269,6 +272,24 @@ class BaseLock:
     def _new_hold(self) -> Hold:
         return Hold(self._name, self._ttl, self._kv)
 
+    def _enclosing_tokens(self) -> list[bytes]:
+        """Return the tokens of the caller's open blocks, for which `with` could wait for ever."""
+        return enclosing_tokens(self._name) if self._wait == math.inf else []
+
+    def _refuse_nesting(self, tokens: list[bytes], owner: bytes | None) -> None:
+        """Raise QstoreError if the key has one of the tokens. A lock of another store or tenant can have this name."""
+        hold = self._holds.get(os.getpid())  # this object keeps others out even after its key is gone
+        if owner in tokens or (hold is not None and hold.value in tokens):
+            raise QstoreError(
+                f"the lock {self._name!r} is held by an enclosing `with` block, so this block would wait for ever. A"
+                " lock is not re-entrant: take it only once, or pass wait= if other code releases it meanwhile"
+            )
+
+    def _open_block(self) -> None:
+        hold = self._holds.get(os.getpid())
+        if hold is not None:  # any thread can release the lock
+            hold.block = open_block(self._name, hold.value)
+
     def _keeper(self) -> LockKeeper | None:
         """Return the keeper of the caller's atomic task, if there is one."""
         return current_keeper() if self._protects_rows else None
@@ -326,11 +347,14 @@ class BaseLock:
         if self._holds.get(os.getpid()) is hold:
             del self._holds[os.getpid()]
 
-    def _hold_to_release(self) -> Hold | None:
-        """Return None in a forked child whose parent has the lock."""
+    def _begin_release(self) -> Hold | None:
+        """Close the lock's block, and return its hold. None in a forked child whose parent has the lock."""
         if not self._holds:
             raise QstoreError(f"the lock {self._name!r} was not acquired by this object, or is released already")
-        return self._holds.get(os.getpid())
+        hold = self._holds.get(os.getpid())
+        if hold is not None and hold.block is not None:
+            hold.block.close()
+        return hold
 
     def _timeout_error(self) -> LockTimeout:
         return LockTimeout(

@@ -10,6 +10,7 @@ from typing import Any, Self
 
 from qstore.backends.database.cancellation import finish_if_cancelled
 from qstore.errors import LockLost, QstoreError
+from qstore.localkv.lock_blocks import context_without_blocks
 from qstore.localkv.lock_state import BaseLock, Hold, LockKeeper, log, polling_pauses, waits_for_turn
 from qstore.localkv.renewal_threads import renewal_threads
 
@@ -18,8 +19,9 @@ class Lock(BaseLock):
     """A lock for all processes that use a localkv. `LocalKvRepository.lock` returns it.
 
     `with` acquires and releases it, and raises LockTimeout if it is not free in time. An exception of the block takes
-    precedence over LockLost. The lock is neither fair nor re-entrant. Threads that share this object exclude each
-    other, and any thread can release it. A forked child neither renews nor releases its parent's lock.
+    precedence over LockLost. The lock is neither fair nor re-entrant: without `wait`, a nested `with` of the same lock
+    raises QstoreError. Threads that share this object exclude each other, and any thread can release it. A forked child
+    neither renews nor releases its parent's lock.
     """
 
     def acquire(self) -> bool:
@@ -44,7 +46,7 @@ class Lock(BaseLock):
         Raises:
             LockLost: The lock had already ended. The key of a new owner stays.
         """
-        hold = self._hold_to_release()
+        hold = self._begin_release()
         if hold is None:
             return
         is_kept = self._leave_to_keeper(hold, partial(self._end, hold))
@@ -55,9 +57,13 @@ class Lock(BaseLock):
             hold.raise_lost()
 
     def __enter__(self) -> Self:
+        tokens = self._enclosing_tokens()
+        if tokens:
+            self._refuse_nesting(tokens, self._kv.get(self._key))
         is_acquired = self.acquire()
         if not is_acquired:
             raise self._timeout_error()
+        self._open_block()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -155,7 +161,7 @@ class AsyncLock(BaseLock):
 
     async def release(self) -> None:
         """As `Lock.release`. A cancelled call still ends the lock."""
-        hold = self._hold_to_release()
+        hold = self._begin_release()
         if hold is None:
             return
         try:
@@ -170,9 +176,13 @@ class AsyncLock(BaseLock):
             hold.raise_lost()
 
     async def __aenter__(self) -> Self:
+        tokens = self._enclosing_tokens()
+        if tokens:
+            self._refuse_nesting(tokens, await self._kv.get(self._key))
         is_acquired = await self.acquire()
         if not is_acquired:
             raise self._timeout_error()
+        self._open_block()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -236,7 +246,7 @@ class AsyncLock(BaseLock):
         if not hold.is_valid:
             await finish_if_cancelled(self._end(hold))
             return False
-        hold.renewals = asyncio.create_task(self._renew(hold), name="qstore lock")
+        hold.renewals = asyncio.create_task(self._renew(hold), name="qstore lock", context=context_without_blocks())
         hold.show_to(keeper)
         return True
 
