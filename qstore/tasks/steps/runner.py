@@ -122,7 +122,7 @@ class StepRunner:
             step = with_place(step, place)
             if is_undoable:
                 step = with_undo(step)
-            outcome = checkpoints.store_result(step)
+            outcome = checkpoints.store_result(step, self._undos.late_cancellation(step))
         except BaseException as error:
             checkpoints.roll_back(error)
             # A commit that was cancelled or has failed can still have stored the result, so store no error.
