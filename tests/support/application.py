@@ -164,7 +164,8 @@ class Application:
         """Return the keys that are stored in the localkv, also expired ones, except those that outlast their calls."""
         with self.sessions() as session:
             keys = session.scalars(select(self.tasks.stores.KvEntry.key))
-            outlasting = "qstore:cancelled:", "qstore:latest:", "qstore:signal:", "qstore:received:"
+            of_signals = "qstore:signal:", "qstore:received:", "qstore:receipt-note:"
+            outlasting = "qstore:cancelled:", "qstore:latest:", *of_signals
             return [key for key in keys if not key.startswith(outlasting)]
 
 
