@@ -1,5 +1,6 @@
 """No bulk action loses an undo. An action on a ref or an id gives it up."""
 
+import asyncio
 import json
 import time
 
@@ -11,6 +12,7 @@ from tests.calls.commands import command
 from tests.calls.trips import Trips
 from tests.support.application import only_sqlite
 from tests.support.dashboard_pages import browsing
+from tests.support.workflows import step_with, workflow
 from tests.tasks.kinds import mysql_in_ci
 
 
@@ -101,6 +103,55 @@ def test_purge_leaves_a_workflow_with_a_pending_undo(app):
 
     assert done.stdout == "1 removed\n"
     assert f"Keeping 1 call with pending undos: {rental.ref}." in done.stderr
+    app.tasks.cancel(app.engine, rental)
+    app.drain()
+    assert app.calls == ["deposit"]
+
+
+@mysql_in_ci("app")
+def test_delete_dead_letters_leaves_a_call_with_a_pending_undo(app, trips, caplog):
+    assert app.tasks.stores.localqueue(app.engine, name="default").delete_dead_letters() == 1
+    assert f"delete_dead_letters has left the calls with pending undos: {trips.stuck.ref}." in caplog.text
+    assert_only_the_undo_is_left(app, trips)
+
+
+@only_sqlite
+def test_delete_dead_letters_with_an_id_gives_up_the_undo(app, trips):
+    assert app.tasks.stores.localqueue(app.engine, name="default").delete_dead_letters([trips.stuck.id]) == 1
+    assert state(app, trips.stuck) == "cancelled"
+
+
+@only_sqlite
+def test_delete_dead_letters_of_an_ordered_queue_leaves_a_pending_undo(app):
+    trips = Trips(app, "orders")
+    trips.stuck = trips.start(trips.trip, "hotel", "unbook")
+    assert app.tasks.stores.transport(app.engine, name="orders").delete_dead_letters() == 0
+    assert_only_the_undo_is_left(app, trips)
+
+
+@mysql_in_ci("each_app")
+def test_purge_in_code_leaves_a_workflow_with_a_pending_undo(each_app, caplog):
+    app = each_app
+
+    @workflow(app)
+    async def rent(flow):
+        await step_with(flow, undo=app.calls.append)("deposit", lambda: "deposit")
+        await flow.sleep("return", 86_400)
+
+    async def purge_async():
+        async with app.async_engine() as engine:
+            return await app.tasks.stores.localqueue(engine, name="default").purge()
+
+    rental = rent.send(app.engine)
+    app.drain()
+    rent.send(app.engine)
+
+    if app.is_async:
+        assert asyncio.run(purge_async()) == 1
+    else:
+        assert app.tasks.stores.localqueue(app.engine, name="default").purge() == 1
+
+    assert f"purge has left the calls with pending undos: {rental.ref}." in caplog.text
     app.tasks.cancel(app.engine, rental)
     app.drain()
     assert app.calls == ["deposit"]

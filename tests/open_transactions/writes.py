@@ -178,7 +178,9 @@ WRITES = {
         on_queue(lambda store, ids: store.delete_dead_letters(ids)), deletes=DEAD, misses=ALL - DEAD
     ),
     # With a running worker, `purge` and the claims would also touch the ticks.
-    "purge": Write(on_queue(lambda store, ids: store.purge()), RESTING, ["plain"], deletes=ALL - DEAD, locks_gaps=True),
+    "purge": Write(
+        on_queue(lambda store, ids: store.purge()), RESTING, ["plain"], deletes=ALL - DEAD - WITH_UNDO, locks_gaps=True
+    ),
     "ack": Write(each_claimed("ack"), READY, acks=ALL),
     "ack_many": Write(claimed(lambda store, leases: store.ack_many(leases)), READY, acks=ALL),
     "nack": Write(each_claimed("nack"), READY),
