@@ -75,7 +75,10 @@ class Operator:
 
 @pytest.fixture
 def operator(engine):
-    with closing(dashboard.wsgi(engine, authorize=lambda request: request.headers["X-Access"])) as mounted:
+    def authorize(request):
+        return request.headers["X-Access"]
+
+    with closing(dashboard.wsgi(engine, authorize=authorize)) as mounted:
         yield Operator(Client(DispatcherMiddleware(NotFound(), {"/admin": mounted})))
 
 

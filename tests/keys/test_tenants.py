@@ -133,7 +133,7 @@ def test_a_subscriber_polls_by_itself_if_the_watcher_has_no_tenant(kv_url, tenan
 @contextmanager
 def locked_table(url, schema):
     """Lock the table of a tenant's keys, as a migration does."""
-    table = f"{schema}.{stores.KvEntry.__table__.name}"
+    table = f"{schema}.{stores.KvEntry.__table__.description}"
     engine = create_engine(url, poolclass=NullPool)
     with engine.begin() as connection:
         connection.exec_driver_sql(f"LOCK TABLES {table} WRITE" if engine.name == "mysql" else f"LOCK TABLE {table}")
