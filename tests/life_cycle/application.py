@@ -125,6 +125,8 @@ class Release:
         children: dict[str, str] = {}
 
         async def work(name: str) -> int | list[int | str]:
+            if name == plan.cancelled_in:
+                assert self.tasks.cancel(self.database.engine, message.ref)
             if session is not None:
                 await self._write(session, message.ref, name)
             plan.fail_at(name)

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from itertools import dropwhile
 from random import Random
 from typing import Any
 
@@ -16,7 +17,7 @@ from tests.life_cycle.workflow import COMMITS, ERRORS, Definition, Plan, Step
 FEATURES = (
     *("limit", "steps", "expires", "unique", "after", "delay", "queues", "schedule", "failures", "slow tasks"),
     *("cancel", "delete", "pause", "old worker", "workflows", "debounce", "undos", "run-time schedules"),
-    *("paused tasks", "commits", "children"),
+    *("paused tasks", "commits", "children", "cancel in a step", "delete all", "bursts of signals"),
 )
 
 OWNERS, SIGNALS = ("ada", "ada", "bob"), ("paid", "packed")
@@ -35,6 +36,7 @@ class Choices(Random):
     def choose_features(self, given: Sequence[str]) -> None:
         self.features = given or self.sample(FEATURES, self.randint(6, 11))
         self.queues = QUEUES if "queues" in self.features else (self.choice(("default", "default", ORDERED)),)
+        self.signals = SIGNALS[:1] if "bursts of signals" in self.features else SIGNALS
 
     def chance(self, probability: float, feature: str | None = None) -> bool:
         return (feature is None or feature in self.features) and self.random() < probability
@@ -86,12 +88,14 @@ class Choices(Random):
             Step(name, on_error=self.choice(("raise", "ignore", "alert", "remember"))),
             self.choice(DURATIONS),
         )
+        if self.chance(0.6, "bursts of signals"):  # only a call with several waits can miss a signal
+            return step._replace(kind="wait", seconds=4 * seconds, signal=self.choice(self.signals))
         if self.chance(0.55, "undos"):
             return step._replace(max_attempts=self.randint(1, 3), has_undo=self.chance(0.75))
         if self.chance(0.25, "workflows"):
             return step._replace(kind="wait_for", despite_dead=self.chance(0.4))
         if self.chance(0.5, "steps"):
-            wait = step._replace(kind="wait", seconds=2 * seconds, signal=self.choice(SIGNALS))
+            wait = step._replace(kind="wait", seconds=2 * seconds, signal=self.choice(self.signals))
             return self.choice((Step(name, "sleep", seconds=seconds), wait, wait))
         return step
 
@@ -158,15 +162,24 @@ class Choices(Random):
             senders = [step for step in task.steps if step.kind == "run"]
             plan = plan._replace(children={step.name: self.choice(known) for step in senders if self.chance(0.6)})
             plan = plan._replace(returns_children=self.chance(0.6))
+        can_be_cancelled = may_cancel and not model.in_test and set(code.queues) == set(QUEUES)
+        if can_be_cancelled and self.chance(0.4, "cancel in a step"):
+            plan = plan._replace(cancelled_in=self._step_that_outlasts_cancel(task))
         if self.chance(0.45, "failures") or (
             task.steps and (self.chance(0.6, "workflows") or self.chance(0.5, "undos"))
         ):
             ahead = [each for each in task.places if each not in call.steps or call.steps[each].runs_again]
             places = self.choices(ahead, k=self.randint(1, 3))
             return plan._replace(errors={each: self.choice(["error"] * 3 + [*ERRORS]) for each in places})
-        if may_cancel and not call.must_undo and task.has_session and self.chance(0.1, "cancel"):
+        if may_cancel and not (call.must_undo or plan.cancelled_in) and task.has_session and self.chance(0.1, "cancel"):
             return plan._replace(cancels=self.choice(OWNERS))
         return plan
+
+    def _step_that_outlasts_cancel(self, task: Definition) -> str | None:
+        """Return a step that commits even after a cancellation: the first with an undo, or a later one."""
+        later = dropwhile(lambda step: not step.has_undo, task.steps)
+        names = [step.name for step in later if step.kind == "run"]
+        return self.choice(names) if names else None
 
     def _list(self, call: Call, step: Step, model: Model, code: Code) -> list[str]:
         """Return the refs for a `wait_for`. `tasks.drain` does not report when it drops a call, so it gets no such."""

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from tests.life_cycle.application import Release
-from tests.life_cycle.choices import DURATIONS, OWNERS, SIGNALS, Choices
+from tests.life_cycle.choices import DURATIONS, OWNERS, Choices
 from tests.life_cycle.database import ORDERED, QUEUES, Database
 from tests.life_cycle.model import Model
 from tests.life_cycle.records import Call
@@ -98,6 +98,7 @@ class History:
             self.send_due_ticks: 6 * bool(self.schedules.due()),
             self.cancel: (3 if model.runs else 1) * has("cancel") * is_unfinished,
             self.delete: 1 * has("delete") * is_unfinished,
+            self.delete_all: 1 * has("delete all") * is_unfinished,
             self.retry: 2 if dead else 0.4 * bool(queued),
             self.pause: (2 if model.paused else 0.7) * has("pause") * (not model.in_test),
             self.pause_task: 2.5 * has("paused tasks") * (not self.workers.slow),
@@ -156,7 +157,13 @@ class History:
         self._advance(self.random.seconds(self.model))
 
     def signal(self) -> None:
-        name, value, keep = self.random.choice(SIGNALS), next(self.numbers), self.random.choice((10, 100, None, None))
+        name, keep = self.random.choice(self.random.signals), self.random.choice((10, 100, None, None))
+        self._signal(name, keep)
+        while self.random.chance(0.6, "bursts of signals"):
+            self._signal(name, None)
+
+    def _signal(self, name: str, keep: float | None) -> None:
+        value = next(self.numbers)
         self.log.append(f"signal({name!r}, {value}, keep={keep})")
         assert self.tasks.signal(self.engine, name, value, keep=keep) == self.model.signal(name, value, keep)
 
@@ -220,6 +227,18 @@ class History:
             assert remove(self.tasks.call_stores(self.engine).queue(call.queue))
             self.model.delete_unnoticed(call)
             self.rows.awaiting_sweep.add(call.ref)
+
+    def delete_all(self) -> None:
+        call = self.random.call(self.model)
+        stores = self.tasks.stores
+        opener: Any = stores.transport if call.queue == ORDERED else stores.localqueue
+        queue = opener(self.engine, name=call.queue, clock=self.database.tasks_clock)
+        if call.state == "dead" or call.queue == ORDERED:
+            self.log.append(f"delete the dead letters of {call.queue}")
+            assert queue.delete_dead_letters() == self.model.delete_all(call.queue, "dead")
+        else:
+            self.log.append(f"purge {call.queue}")
+            assert queue.purge() == self.model.delete_all(call.queue, "queued", "running")
 
     def retry(self) -> None:
         call = self.random.choice(self.model.having("dead") or self.model.having("queued"))

@@ -135,13 +135,16 @@ class Model(Rules):
 
     def cancel(self, call: Call) -> bool:
         """It also cancels the children that the call waits for, and unless it is dead, those that steps returned."""
-        returned = [record.child for record in call.steps.values() if record.child and call.state != "dead"]
-        claimed = dict.fromkeys([*call.listed, *returned])
-        children = [each for each in claimed if each.sent_by is call and not each.has_ended]
+        children = self._children(call)
         is_cancelled = self._cancel_alone(call)
         if is_cancelled:
             self.cancel_all(children)
         return is_cancelled
+
+    def _children(self, call: Call) -> list[Call]:
+        returned = [record.child for record in call.steps.values() if record.child and call.state != "dead"]
+        claimed = dict.fromkeys([*call.listed, *returned])
+        return [each for each in claimed if each.sent_by is call and not each.has_ended]
 
     def cancel_all(self, calls: Iterable[Call]) -> int:
         """Cancel calls in bulk, which loses no undo. Returns their number."""
@@ -173,6 +176,13 @@ class Model(Rules):
     def delete(self, call: Call) -> None:
         call.was_deleted = True
         self._settle(call, "cancelled")
+
+    def delete_all(self, queue: str, *states: str) -> int:
+        """A deletion without ids leaves the calls that have pending undos. Returns the number of the others."""
+        chosen = [call for call in self.having(*states) if call.queue == queue and not call.pending_undos]
+        for call in chosen:
+            self.delete(call)
+        return len(chosen)
 
     def delete_unnoticed(self, call: Call) -> None:
         self._settle(call, "deleted")
@@ -213,6 +223,7 @@ class Model(Rules):
         if any(f"undo:{each}" in names for each in kept) or set(call.pending_undos) - set(kept):
             return False
         call.steps, call.is_undoing = {each: call.steps[each] for each in kept}, False
+        call.losses = {signal: loss for signal, loss in call.losses.items() if loss.wait in kept}
         call.error_after_cleanup = None
         self.redrive(call)
         return True
@@ -234,8 +245,9 @@ class Model(Rules):
     def signal(self, name: str, value: Any, keep: float | None) -> bool:
         kept = self.kept_signal(name)
         if kept is not None and not kept.waits:
+            kept.has_dropped = True  # no two values are equal
             return False
-        signal = Signal(value) if keep is None else Signal(value, self.now + keep)
+        signal = Signal(name, value) if keep is None else Signal(name, value, self.now + keep)
         self.signals[name] = signal
         waits = {}
         for call in self.having("queued", "running", "dead"):
@@ -361,6 +373,8 @@ class Model(Rules):
             self.add(child, ended.children[name])
             if plan.returns_children:
                 call.steps[name].child = child
+        if replay.was_cancelled:  # also the children of the step that has committed after the cancellation
+            self.cancel_all(self._children(call))
         self._conclude(call, plan, outcome, code)
         if call.is_cancelling and not run.knows_cancellation:
             call.was_revived = call.state == "dead"

@@ -95,6 +95,8 @@ class Call:
     has_begun_steps: bool = False
     steps: dict[str, Record] = field(default_factory=dict)
     """By name, oldest first."""
+    losses: dict[str, Loss] = field(default_factory=dict)
+    """The signals that it has missed, by their name."""
     has_begun_undoable: bool = False
     is_cancelling: bool = False
     is_undoing: bool = False
@@ -238,15 +240,26 @@ class Call:
 
 
 @dataclass
+class Loss:
+    """A call has missed the signal after the one that its `wait` has got."""
+
+    wait: str
+    is_reported: bool = False
+
+
+@dataclass
 class Signal:
     """A signal without `keep` outlasts each history. Its first receipt spends it."""
 
+    name: str
     value: Any
     until: float = math.inf
     waits: dict[Call, str] = field(default_factory=dict)
     """The calls that have got it, each with the name of its wait."""
     earlier_calls: Collection[Call] = ()
     """The calls that were sent before the first receipt."""
+    has_dropped: bool = False
+    """A further signal has come before the first receipt."""
 
     @property
     def is_lasting(self) -> bool:

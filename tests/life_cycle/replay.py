@@ -39,6 +39,8 @@ class Replay:
         self._failed: list[Record] = []
         self.finished: list[str] = []
         """The steps whose functions have returned in this run."""
+        self.was_cancelled = False
+        """Whether the call was cancelled during one of these steps, or during a step that has failed."""
 
     def outcome(self) -> str:
         """Return the end: `returned`, `parked`, `step retry`, `cancelled`, `failed after commit`, or an error."""
@@ -203,6 +205,8 @@ class Replay:
 
     def _run(self, step: Step, earlier: Record | None) -> Record:
         self._call.has_begun_steps = True
+        if step.name == self._plan.cancelled_in:
+            self._call.is_cancelling = self.was_cancelled = True
         try:
             self._plan.fail_at(step.name)
         except (OSError, ValueError, qstore.Reject) as error:
@@ -239,6 +243,8 @@ class Replay:
 
     def _wait(self, step: Step, record: Record | None) -> Record:
         now, seen = self._rules.now, self._seen.get(step.name)
+        if record is None:
+            self._reject_after_loss(step)
         record = record or self._note(Record(step, is_open=True, until=now + step.seconds))
         record.result = record.result or (seen if seen in record.late_values else self._receive(step))
         if record.result is None and record.until > now:
@@ -246,6 +252,18 @@ class Replay:
             raise Parked
         record.close(None if record.result else steps.NoSignal())
         return record
+
+    def _reject_after_loss(self, step: Step) -> None:
+        """A call that has missed a signal is dead at its next wait for that name, until a retry finds a signal."""
+        loss = self._call.losses.get(step.signal)
+        if loss is None:
+            return
+        signal = self._rules.kept_signal(step.signal)
+        has_signal = signal is not None and signal.counts_for(self._call, step.name)
+        if not (loss.is_reported and has_signal):
+            loss.is_reported = True
+            raise qstore.Reject("a missed signal")
+        del self._call.losses[step.signal]
 
     def _receive(self, step: Step) -> Any:
         """Return the value of a kept signal that counts for this wait, or None."""

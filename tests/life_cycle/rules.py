@@ -3,7 +3,7 @@
 import math
 from collections import Counter, defaultdict
 
-from tests.life_cycle.records import Call, Code, Run, Signal
+from tests.life_cycle.records import Call, Code, Loss, Run, Signal
 
 DOOMED = "a call in its list was cancelled or has expired"
 
@@ -58,6 +58,9 @@ class Rules:
         if not signal.waits:
             signal.earlier_calls = set(self.calls.values())
         signal.waits |= waits
+        if signal.has_dropped:
+            for call, wait in waits.items():
+                call.losses[signal.name] = Loss(wait)
 
     def out_of_reach(self, call: Call) -> str | None:
         """Return why no worker may get the message of a call."""

@@ -103,6 +103,19 @@ def test_children_and_signals_agree_with_the_model(play, runner):
     play("sqlite", range(2 * HISTORIES), SHORT, in_test=runner == "tasks.drain", features=features)
 
 
+def test_cancellations_during_a_step_agree_with_the_model(play):
+    play("sqlite", range(8, 8 + HISTORIES), SHORT, features=("cancel in a step", "undos", "children", "queues"))
+
+
+@pytest.mark.parametrize("runner", ["workers", "tasks.drain"])
+def test_missed_signals_agree_with_the_model(play, runner):
+    play("sqlite", range(HISTORIES), SHORT, in_test=runner == "tasks.drain", features=("bursts of signals", "steps"))
+
+
+def test_deletions_without_ids_agree_with_the_model(play):
+    play("sqlite", range(1, 1 + HISTORIES), SHORT, features=("delete all", "undos", "steps", "slow tasks"))
+
+
 def test_errors_in_workflows_agree_with_the_model(play):
     play("sqlite", range(1, 5), SHORT, features=("workflows", "failures", "limit", "cancel"))
 

@@ -81,6 +81,7 @@ class Plan(NamedTuple):
     `cancels`: an owner whose calls the task cancels at its end. `children`: the task that a step sends, by its name.
     `commits`: the rows that the task commits. `ends_with_commit`: whether it leaves no write to the worker's commit.
     `returns_children`: whether a step returns the ref of its child beside the token.
+    `cancelled_in`: the step during which another transaction cancels the call.
     """
 
     token: int
@@ -91,6 +92,7 @@ class Plan(NamedTuple):
     commits: Sequence[str] = ()
     ends_with_commit: bool = False
     returns_children: bool = False
+    cancelled_in: str | None = None
 
     def fail_at(self, place: str) -> None:
         if place in self.errors:
