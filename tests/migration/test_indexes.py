@@ -70,7 +70,7 @@ def plan_of(engine, query):
         event.listen(connection, "before_cursor_execute", lambda *arguments: sent.append(arguments[2:4]))
         connection.execute(query).all()
         statement, parameters = sent[-1]
-        explain = "EXPLAIN QUERY PLAN" if engine.name == "sqlite" else "EXPLAIN"
+        explain = {"sqlite": "EXPLAIN QUERY PLAN", "mysql": "EXPLAIN FORMAT=TRADITIONAL"}.get(engine.name, "EXPLAIN")
         rows = connection.exec_driver_sql(f"{explain} {statement}", parameters).mappings().all()
     return str([row["key"] for row in rows] if engine.name == "mysql" else rows)
 
