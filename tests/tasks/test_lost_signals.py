@@ -47,7 +47,7 @@ def test_a_call_is_dead_at_its_next_wait_until_the_missed_signal_is_sent_again(e
     assert app.calls == ["ada", "bob"]
     assert state_of(app, call) == "dead"
     assert MISSED in error_of(app, call)
-    assert "Send the signal again, and retry the call" in error_of(app, call)
+    assert "Send the first missed signal again, unless one is waiting, and retry the call" in error_of(app, call)
 
     app.tasks.retry(app.engine, call)
     app.drain()

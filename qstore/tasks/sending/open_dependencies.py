@@ -43,5 +43,6 @@ def refuse_open(dependencies: Iterable[Transactions], own: Connection | None) ->
             raise InvalidInput(
                 "after",
                 "expected calls that are committed or in the same transaction, found one of another open transaction."
-                " Send both calls in the same session, or commit the first one before",
+                " Send both calls in the same session, or commit the first one before. With atomic=True, a task's"
+                " transaction stays open despite its commit()",
             )
