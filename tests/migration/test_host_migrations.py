@@ -23,11 +23,8 @@ OURS = {
     for store, fmt in FORMATS.items()
     for table in {*fmt.columns, *fmt.schemas["sqlite"].extra_columns}
 }
-ALEMBIC = tuple(map(int, alembic.__version__.split(".")[:2]))
-needs_plugins = pytest.mark.skipif(ALEMBIC < (1, 18), reason="before 1.18, Alembic has no plugins")
 
 
-@needs_plugins
 @pytest.mark.parametrize("first", ["host", "qstore"])
 def test_upgrade_and_the_applications_own_revisions_do_not_affect_each_other(tmp_path: Path, first: str) -> None:
     """The stores are not in the application's models."""
@@ -78,8 +75,7 @@ target_metadata = {"engine1": Base.metadata, "engine2": MetaData()}
     environment.write_text(environment.read_text().replace("target_metadata = {}", targets))
     assert host.autogenerate() == {"orders", "qstore"}
     host.alembic("upgrade", "head")
-    if ALEMBIC >= (1, 13):  # before, `alembic check` fails with every project of this template
-        host.alembic("check")
+    host.alembic("check")
     assert host.problems() == ()
     assert host.tables("other.db") == {"alembic_version"}
     host.alembic("downgrade", "base")
@@ -103,7 +99,6 @@ def test_a_revision_without_its_import_works_or_fails_before_anything_is_created
     assert mounted or "create_qstore" in output
 
 
-@needs_plugins
 def test_the_trap_is_real_without_the_guard_autogenerate_drops_the_tables(tmp_path: Path) -> None:
     host = HostProject(tmp_path / "host", mounted=False)
     environment = host.directory / "alembic" / "env.py"

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from alembic import util
 from alembic.autogenerate.api import AutogenContext
 from alembic.migration import MigrationContext
 from alembic.operations.ops import UpgradeOps
@@ -123,7 +122,6 @@ def test_a_revision_can_create_the_stores_in_an_autocommit_block(tmp_path: Path,
     assert tables(empty_engine) == {"alembic_version"}
 
 
-@pytest.mark.skipif(not hasattr(util, "DispatchPriority"), reason="before 1.18, Alembic has no plugins")
 def test_a_mount_is_enough_if_alembic_does_not_load_the_plugin(tmp_path: Path, empty_engine: Engine) -> None:
     plugins = ["alembic.autogenerate.*", "~alembic.autogenerate.qstore"]
     revisions = Revisions(tmp_path / "revisions", metadata(), autogenerate_plugins=plugins)

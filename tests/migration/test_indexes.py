@@ -140,7 +140,6 @@ def test_autogenerate_follows_the_declaration_and_keeps_other_indexes(tmp_path, 
 
 
 def test_autogenerate_warns_of_nothing_beside_a_foreign_key(tmp_path, sqlite):
-    pytest.importorskip("alembic", minversion="1.18", reason="it reflects each table that a foreign key names")
     shop = Shop()
     shop.orders.append_column(Column("message_id", ForeignKey(shop.Message.id, ondelete="SET NULL")))
     shop.metadata.create_all(sqlite)

@@ -21,8 +21,7 @@ _serializable_by_default: WeakKeyDictionary[Dialect, bool] = WeakKeyDictionary()
 def is_serializable_by_default(tx: Transaction, dialect: Dialect) -> bool:
     """Whether a statement that commits by itself is SERIALIZABLE, by a setting of the database, role or connection."""
     level = getattr(dialect, "default_isolation_level", None)  # another pool can still be making the first connection
-    # Older versions of SQLAlchemy begin each transaction of asyncpg at READ COMMITTED, and report that as the default.
-    if level not in ("SERIALIZABLE", None) and dialect.driver != "asyncpg":
+    if level not in ("SERIALIZABLE", None):
         return False
     if dialect not in _serializable_by_default:  # SQLAlchemy reports the same if only the engine has this level
         _serializable_by_default[dialect] = bool(tx.rows(_IS_SERIALIZABLE_BY_DEFAULT)[0][0])
