@@ -77,7 +77,7 @@ class _TypeCheck:
             self._bytes += len(value)
         elif isinstance(value, int):
             self._bytes += value.bit_length() // 4
-        elif isinstance(value, dict):
+        elif isinstance(value, (dict, frozendict)):
             for key, child in value.items():
                 if not isinstance(key, str):
                     found = f"expected str keys, found {short_repr(key)} ({type(key).__qualname__})"
