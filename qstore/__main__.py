@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import sys
 
+lazy from qstore.cli import load_program, run
+
 
 def main() -> None:
     """Run the command line. If a package is missing, exit with the command that installs it."""
     try:
-        from qstore.cli import load_program, run  # noqa: PLC0415  typer and rich are optional dependencies
-
-        program = load_program()
+        program = load_program()  # imports typer and rich, which are optional
     except ModuleNotFoundError as error:
         if error.name not in ("typer", "rich"):
             raise

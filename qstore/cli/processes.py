@@ -10,6 +10,8 @@ import time
 from collections.abc import Iterator
 from typing import override
 
+lazy from watchfiles import PythonFilter, watch
+
 from qstore.cli.child import STOP_TIME, Report
 from qstore.cli.systems import ChildProcess
 from qstore.errors import QstoreError
@@ -262,11 +264,10 @@ class ReloadingParent(Parent):
 def _changes(directory: str) -> Iterator[list[str]]:
     """Yield the Python files that have changed, about once in each interval."""
     try:
-        from watchfiles import PythonFilter, watch  # noqa: PLC0415  all other commands work without it
+        is_source = PythonFilter()  # the first use imports it
     except ModuleNotFoundError as error:
         raise QstoreError("--reload needs watchfiles. Install it with: pip install 'qstore[cli]'") from error
     logging.getLogger("watchfiles").setLevel(logging.WARNING)
-    is_source = PythonFilter()
     # With a filter of its own, `watch` does not yield while only other files change, such as a busy SQLite file.
     for changes in watch(
         directory,

@@ -19,10 +19,11 @@ def create_indexes_with(metadata: MetaData) -> None:
     if not event.contains(metadata, "before_create", _before_create_all):
         event.listen(metadata, "before_create", _before_create_all, insert=True)
         event.listen(metadata, "after_create", _after_create_all)
+    _check_single_indexes()
 
 
 @cache
-def check_single_indexes() -> None:
+def _check_single_indexes() -> None:
     """Let `Index.create` and `Table.create` refuse an index too."""
     event.listen(Index, "before_create", _before_create_index)
 

@@ -12,6 +12,7 @@ from qstore.errors import InvalidInput
 from qstore.formats import Format, Revision, newest, revisions_by_id, revisions_up_to
 from qstore.formats.naming import Naming
 from qstore.migrate.parts import revision_to_create
+lazy from qstore.migrate import runner
 
 
 def upgrade_stores(
@@ -60,6 +61,4 @@ def prepare_downgrade(connection: Connection, naming: Naming, goal: Revision) ->
 
 def load_runner() -> ModuleType:
     """Import the module that runs revisions."""
-    from qstore.migrate import runner  # noqa: PLC0415  imports Alembic, which takes longer than opening a store
-
     return runner

@@ -10,16 +10,16 @@ from typing import Any
 from pydantic import BaseModel
 from sqlalchemy import MetaData
 
-from qstore import autogenerate
 from qstore.backends import commit_writes, savepoints
 from qstore.common.validation import check_int
 from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
 from qstore.formats.naming import Naming
-from qstore.indexes.create_all import check_single_indexes
 from qstore.mounting.arguments import check_names, check_prefixes, check_tables, wanted_formats, wanted_stores
 from qstore.mounting.classes import use_format
 from qstore.mounting.mounted import MountedStores
 from qstore.stores import ALL_STORES, LOCALQUEUE
+lazy from qstore import autogenerate
+lazy from qstore.indexes.create_all import create_indexes_with
 
 
 def mount(
@@ -98,7 +98,7 @@ def mount(
         context.naming.name(store, ALL_STORES[store].format.tables[-1])
         for (store, _), context in mounted._contexts.items()
     )
-    check_single_indexes()
+    create_indexes_with(base if isinstance(base, MetaData) else base.metadata)
     # The first topic can come during a request, and SQLAlchemy forbids adding a listener while its event runs.
     with suppress(BackendUnsupported):  # topics and tasks raise this again
         commit_writes.add_listeners()

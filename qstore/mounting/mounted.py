@@ -20,7 +20,6 @@ from qstore.common.clock import Clock
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.formats import ALL_FORMATS
 from qstore.formats.naming import Naming
-from qstore.indexes.create_all import create_indexes_with
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.migrate.create_all import extend_create_all
@@ -286,7 +285,6 @@ class MountedStores:
             for native, each in zip(kind.mapped, mapped, strict=True):
                 setattr(self, native.__name__, each)
         extend_create_all(metadata, naming, store)
-        create_indexes_with(metadata)
         context = self._contexts[store, name] = StoreContext(naming, store, None)
         context.write_to_store = delete(mapped[-1])
         writes = metadata.info.setdefault("qstore_writes", {})

@@ -79,15 +79,15 @@ class PrivateScopes:
 
         Afterwards, only the keys that still have a session are kept, for the next call of a periodic function.
         """
-        token = current_scopes.set(self)
         try:
-            yield
-            self._end_transactions(commit=True)
-        except BaseException:
-            self._end_transactions(commit=False)
-            raise
+            with current_scopes.set(self):
+                try:
+                    yield
+                    self._end_transactions(commit=True)
+                except BaseException:
+                    self._end_transactions(commit=False)
+                    raise
         finally:
-            current_scopes.reset(token)
             self._give_back()
             self._keys = {
                 (registry, scope): key for (registry, scope), key in self._keys.items() if key in registry.registry

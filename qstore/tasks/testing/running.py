@@ -38,7 +38,7 @@ from qstore.tasks.testing.committing import CommittingSavepoints
 from qstore.tasks.testing.savepoints import Savepoints, in_each_app_context, in_place_of_zope
 from qstore.transport import Lease
 from qstore.worker.deciding import Outcome
-from qstore.worker.handler import run_on_loop, using
+from qstore.worker.handler import run_on_loop, session_of_attempt
 from qstore.worker.message import Received
 from qstore.worker.outcomes import describe
 from qstore.worker.policy import RetryPolicy, check_retry_delay
@@ -111,7 +111,7 @@ def run_call(
         savepoints.in_place_of_commits(),
         in_each_app_context(session),
         in_place_of_zope(session, savepoints) as follow_zope,
-        using(lambda: task_session),
+        session_of_attempt.set(lambda: task_session),
         call,
     ):
         at_end.callback(locks.release)
@@ -123,7 +123,7 @@ def run_call(
                 follow_zope()
                 savepoints.start_task()
                 with _dead_after_commit(call, savepoints, payload):
-                    with _keeping_locks(locks if atomic else None):
+                    with lock_keeper.set(lambda: locks if atomic else None):
                         value = _call_task(call, task_session, context, is_async=task_session is not session)
                     if call.task.keep_result is not None:
                         call.set_result(value)
@@ -207,16 +207,6 @@ def _bury(stores: CallStores, stored: StoredCall, reason: str) -> None:
     CommitMarks(stores).replace_in_dead_letter(stored)
 
 
-@contextmanager
-def _keeping_locks(locks: KeptLocks | None) -> Iterator[None]:
-    """During the block, let `locks` keep each lock under which the task changes rows. None unless it is atomic."""
-    token = lock_keeper.set(lambda: locks)
-    try:
-        yield
-    finally:
-        lock_keeper.reset(token)
-
-
 def _call_task(call: RunningCall, session: object, context: object, *, is_async: bool) -> Any:
     """Call the function of a task, and return its result.
 
@@ -226,12 +216,8 @@ def _call_task(call: RunningCall, session: object, context: object, *, is_async:
     first = context if call.task.parameters.takes_context else session
     if call.task.is_async:
         return await_only(call.run(first))
-    token = run_on_loop.set(await_only if is_async else None)
-    try:
-        with using(lambda: session):
-            return call.run(first)
-    finally:
-        run_on_loop.reset(token)
+    with run_on_loop.set(await_only if is_async else None), session_of_attempt.set(lambda: session):
+        return call.run(first)
 
 
 def _as_received(message: QueuedMessage, payload: bytes | str) -> Received:
