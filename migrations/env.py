@@ -8,8 +8,6 @@ module does not configure logging. `alembic check` runs `qstore.migrate.check`.
 Alembic sees the revision `localkv.v2` only if the command names it, or if the store has this format.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The `qstore` command; `python -m qstore` is the same program."""
 
-from __future__ import annotations
-
 import sys
 
 lazy from qstore.cli import load_program, run

@@ -24,8 +24,6 @@ If an operation raises one of these errors, it has changed nothing. Other errors
 If the disk or the connection fails during a commit, the operation may or may not have taken effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, ClassVar, Self
 

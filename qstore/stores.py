@@ -1,7 +1,5 @@
 """A record that describes each kind of store, for the code that works with all kinds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

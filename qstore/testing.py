@@ -5,8 +5,6 @@ Add this to your `conftest.py`:
     pytest_plugins = ["qstore.testing"]
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack

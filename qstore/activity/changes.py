@@ -4,8 +4,6 @@ With a `ReturningDialect`, that is one statement. On MySQL, a change finds its r
 their primary key, and then writes: see `backends/mysql/transaction.py`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from functools import cache

@@ -3,8 +3,6 @@
 A name in a primary key has fewer characters there than `records.py` allows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """Finds out, just before a commit, whether the transaction has written, and which settings end with it."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from qstore.backends.database.error_kinds import noting_store_errors

@@ -1,7 +1,5 @@
 """Finds the `Dialect` of a database."""
 
-from __future__ import annotations
-
 import sqlalchemy
 
 from qstore.backends.database.dialect import Dialect

@@ -1,7 +1,5 @@
 """Finds out which store a SQLite file contains, and in which state, without changing the file."""
 
-from __future__ import annotations
-
 import os
 
 from sqlalchemy import Connection, Engine

@@ -5,8 +5,6 @@ warning names the others, because the application has probably forgotten to comm
 `send` has written in the transaction.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from functools import partial

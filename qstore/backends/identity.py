@@ -1,7 +1,5 @@
 """Lets a statement of qstore reach its tables in a transaction that has changed its role or `search_path`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple

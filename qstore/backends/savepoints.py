@@ -4,8 +4,6 @@ By default, Python's driver begins no transaction before a SAVEPOINT. So the sav
 would commit a new row without the message or the call that is sent for it later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 from weakref import WeakKeyDictionary, ref

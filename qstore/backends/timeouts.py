@@ -1,7 +1,5 @@
 """Lets a statement of qstore wait for a lock in a transaction that has a `lock_timeout` or a `statement_timeout`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Counts how many dependencies of a waiting call have ended."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 

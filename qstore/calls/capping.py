@@ -1,7 +1,5 @@
 """Limits the number of a queue's records in the table `calls`, as the activity store limits its attempts."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Why a call was cancelled. `end_calls` stores the cause in the localkv, and `Calls.why_cancelled` reads it."""
 
-from __future__ import annotations
-
 import json
 from typing import Literal, NamedTuple
 

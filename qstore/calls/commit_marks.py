@@ -4,8 +4,6 @@ The *mark* commits with the first such write, and a marked call never starts aga
 the dead letter has another field in place of the mark.
 """
 
-from __future__ import annotations
-
 from qstore.calls.stored import StoredCall
 from qstore.calls.stores import Table
 from qstore.queues.ids import is_transport

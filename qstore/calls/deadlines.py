@@ -1,7 +1,5 @@
 """`expires`: a call no longer starts after its deadline, unless it has begun its steps before."""
 
-from __future__ import annotations
-
 import math
 
 from qstore.calls.steps import Steps

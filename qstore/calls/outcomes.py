@@ -7,8 +7,6 @@ A call that `replace=True` has superseded has the outcome of its *successor*, th
 the cause that names the successor, until that outcome is known.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from typing import NamedTuple

@@ -5,8 +5,6 @@ of that task parks it, with the reason `pause` and the same key. `resume` wakes 
 wake those that it has missed, because they were locked, or were parked just then.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Describes the stores in which calls are stored: their names, their tables and their binds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

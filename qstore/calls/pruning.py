@@ -1,7 +1,5 @@
 """Deletes the old records of ended calls. That a call did not succeed stays known: see `outcomes.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from typing import Literal

@@ -1,7 +1,5 @@
 """Decides whether a call can start, and what it waits for. Workers, `tasks.drain`, senders and schedules use this."""
 
-from __future__ import annotations
-
 import math
 from typing import Literal, NamedTuple
 

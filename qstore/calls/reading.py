@@ -4,8 +4,6 @@ A `Place` is a store's tables together with a bind. A *mount* is a set of stores
 store. The *revision for calls* is the migration that adds the tables for calls to that activity store.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ Workers claim due messages in the order of `enqueued_at`. If a retry kept that t
 The time of the send moves to the message's field `sent_at`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from qstore.calls.stored import StoredCall

@@ -3,8 +3,6 @@
 On an engine, each page has a transaction of its own, so that a long scan holds up neither vacuum nor a checkpoint.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """An operator's action, and the selection of calls to which `Calls.apply` applies that action."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace

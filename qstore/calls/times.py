@@ -3,8 +3,6 @@
 Times are epoch seconds. `History.started_at` has the rule for the start.
 """
 
-from __future__ import annotations
-
 from sqlalchemy import case, func, literal_column
 
 from qstore.calls.rows import Sql, constant

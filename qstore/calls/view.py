@@ -5,8 +5,6 @@ stand once for all queues of a mount. The layers are subqueries: behind a WITH c
 calls before `ORDER BY … LIMIT`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Shows the plan of an action on stderr, and applies it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import nullcontext

@@ -4,8 +4,6 @@ The child shares a channel with the parent, and sends a line for each `Report`. 
 If the parent dies, the child reads the end of the stream.
 """
 
-from __future__ import annotations
-
 import _thread
 import os
 import signal

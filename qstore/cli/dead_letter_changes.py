@@ -1,7 +1,5 @@
 """Redrives and deletes dead letters for the command `qstore dead-letters`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

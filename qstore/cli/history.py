@@ -1,7 +1,5 @@
 """The command `qstore history`: attempts, the tracebacks of one message, and totals for each hour."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Annotated, Any

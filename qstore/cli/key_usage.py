@@ -1,7 +1,5 @@
 """The commands `qstore kv prefixes`, `locks` and `topics`, which show what a localkv holds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Annotated

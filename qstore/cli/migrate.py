@@ -1,7 +1,5 @@
 """The commands `qstore migrate`, which run and check the revisions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from enum import StrEnum, auto

@@ -1,7 +1,5 @@
 """The commands `qstore pause` and `qstore resume`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """The supervisor of `qstore work --processes` and `--reload`: a parent process that keeps its children running."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

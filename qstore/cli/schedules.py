@@ -1,7 +1,5 @@
 """The command `qstore schedules`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The part of `qstore schedules` that reads and changes a PLACE, without the application's code."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from itertools import chain, islice
 from typing import Any

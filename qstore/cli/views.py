@@ -1,7 +1,5 @@
 """The command `qstore views`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Finds the line of the application that has called qstore."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from types import FrameType

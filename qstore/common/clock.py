@@ -1,7 +1,5 @@
 """The type of a store's clock, and conversions of its times."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
 

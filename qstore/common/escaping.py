@@ -1,7 +1,5 @@
 """Make stored text safe to show in terminals, logs and charts."""
 
-from __future__ import annotations
-
 _CONTROLS = (*range(32), *range(127, 160))
 _SEPARATORS_AND_DIRECTIONS = (*range(0x2028, 0x202F), *range(0x2066, 0x206A))
 _SURROGATES = range(0xD800, 0xE000)

@@ -1,7 +1,5 @@
 """Keeps the application's setup of logging from silencing a warning by accident."""
 
-from __future__ import annotations
-
 import logging
 
 

@@ -1,7 +1,5 @@
 """Hides passwords in messages."""
 
-from __future__ import annotations
-
 import re
 
 from sqlalchemy import URL

@@ -1,7 +1,5 @@
 """Converts numpy's scalars, as data frames return them, without importing numpy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

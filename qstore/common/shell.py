@@ -1,7 +1,5 @@
 """Writes parts of commands that a user can paste: for a POSIX shell, or on Windows for PowerShell."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

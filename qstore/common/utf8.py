@@ -1,7 +1,5 @@
 """Turns the bytes of a file or of stdin into text."""
 
-from __future__ import annotations
-
 from qstore.errors import InvalidInput
 
 

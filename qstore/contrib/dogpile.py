@@ -1,7 +1,5 @@
 """The back end `qstore` of dogpile.cache. It needs the extra `dogpile`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, cast, override
 from weakref import finalize

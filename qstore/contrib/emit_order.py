@@ -4,8 +4,6 @@ An emit takes a place in a line, serves the clients of its own process, and publ
 The first emit also publishes the values of the emits that are ready behind it, in one write: a *batch*.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """What the back ends share: they open the localkv at its first use, and keep their keys under a prefix."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """A cached pickle whose module or class a deployment has removed counts as a miss, so that it is replaced."""
 
-from __future__ import annotations
-
 import logging
 
 OUTDATED = (AttributeError, ImportError)

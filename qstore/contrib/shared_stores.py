@@ -1,7 +1,5 @@
 """Opens the localkv of a back end at its first use. On a server, the back ends of a process share it."""
 
-from __future__ import annotations
-
 import os
 import threading
 from weakref import WeakValueDictionary, finalize

@@ -1,7 +1,5 @@
 """Client managers of python-socketio, which pass events between processes. They need the extra `socketio`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -3,8 +3,6 @@
 Times are epoch seconds of the application's clock. `length` is the length of a window in seconds.
 """
 
-from __future__ import annotations
-
 from math import floor
 from struct import Struct
 

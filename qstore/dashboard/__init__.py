@@ -1,7 +1,5 @@
 """A web dashboard that you mount in your application. It needs the extra `web`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from qstore.dashboard.source import DashboardTarget, Source

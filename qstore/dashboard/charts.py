@@ -1,7 +1,5 @@
 """Numbers over time, as the geometry of bar charts. The templates draw them in SVG."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Runs `doctor` in the background, because it reads all messages."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

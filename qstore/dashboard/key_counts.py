@@ -1,7 +1,5 @@
 """Counts the keys of a localkv in the background, because that reads all keys."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

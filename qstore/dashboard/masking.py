@@ -1,7 +1,5 @@
 """Masks the texts of fields that are named like a secret. Each page passes stored JSON through `masked`."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Choose dead letters by their error: the filters in an address, and the groups that a page offers."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from difflib import SequenceMatcher

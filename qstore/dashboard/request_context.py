@@ -1,7 +1,5 @@
 """The context that each page function gets: the view, the query arguments and the user's permissions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

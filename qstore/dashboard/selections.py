@@ -3,8 +3,6 @@
 A form carries each counted call, so that a confirmation needs no storage, and any process can answer it.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode

@@ -1,7 +1,5 @@
 """Guesses what an operator has meant by a search that finds no call."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Mapping, Sequence

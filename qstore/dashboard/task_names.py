@@ -1,7 +1,5 @@
 """The names of the tasks, for suggestions. They come from the workers and the totals, so no call is read."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The dashboard as a WSGI application."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from inspect import isawaitable

@@ -1,7 +1,5 @@
 """Runs the tasks of `orders.py` in worker processes, kills two of them, and checks the application's tables."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

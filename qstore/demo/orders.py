@@ -1,7 +1,5 @@
 """The application of `qstore demo`: it charges orders, and ships one in three steps."""
 
-from __future__ import annotations
-
 import os
 import random
 

@@ -1,7 +1,5 @@
 """Runs the shop of `qstore demo --web`: its customers and its workers, in threads of this process."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import random

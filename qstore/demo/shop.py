@@ -1,7 +1,5 @@
 """The shop of `qstore demo --web`: an application with tasks, and with faults that the dashboard helps to find."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import time

@@ -1,7 +1,5 @@
 """The first part of `qstore demo`: the three stores, mounted in an application's database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from sqlalchemy import select

@@ -1,7 +1,5 @@
 """Searches files, directories and databases for stores."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager

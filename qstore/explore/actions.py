@@ -1,7 +1,5 @@
 """The path of an operator's action: `plan` says what it would do to a `Selection`, and `apply` does that."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

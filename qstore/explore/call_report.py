@@ -1,7 +1,5 @@
 """Collects why a call waits, hangs or was cancelled, and its related calls, for its page and `qstore calls REF`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Durations and times as people read them."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from math import isinf
 

@@ -1,7 +1,5 @@
 """Read-only engines for views. No connection and no read transaction stays open between two statements."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial

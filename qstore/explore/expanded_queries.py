@@ -3,8 +3,6 @@
 Such a query can have tens of thousands of characters. So PostgreSQL must not compile it, and an error must not show it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

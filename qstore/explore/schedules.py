@@ -1,7 +1,5 @@
 """Finds the schedule that an operator names in a command or a form, and changes it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

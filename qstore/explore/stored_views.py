@@ -3,8 +3,6 @@
 qstore itself never reads a stored view. Each script is plain SQL, which the database's own client can run.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Pauses and resumes a task without the application's code, for the commands and the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache, partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The formats and revisions of the stores. Released ones are never edited."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from qstore.formats import activity, localkv, localqueue, transport

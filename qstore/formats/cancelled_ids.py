@@ -4,8 +4,6 @@ A key is `qstore:cancelled-ids:QUEUE:FIRST`, for the `BLOCK` ids from `FIRST`. I
 whose bit `n` stands for the id `FIRST + n`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 BLOCK = 4096

@@ -1,7 +1,5 @@
 """The classes that define the format of a store: a marker, the tables, and the DDL for each dialect."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

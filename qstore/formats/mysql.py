@@ -4,8 +4,6 @@ DDL commits there, so each statement adds one object. MySQL has no IF NOT EXISTS
 runs these statements skips the objects that exist.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from qstore.formats.format import DEAD_LETTERS, Schema

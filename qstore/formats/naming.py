@@ -1,7 +1,5 @@
 """Names of tables and indexes: without a prefix in a store's own file, with a prefix in any other database."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Listeners with which `create_all` creates an application's indexes, also on existing tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import cache
 from typing import Any

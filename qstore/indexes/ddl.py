@@ -3,8 +3,6 @@
 A database rewrites the SQL of an index, which autogenerate then cannot compare. So a comment has the index's parts.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from copy import copy

@@ -1,7 +1,5 @@
 """Compares the indexes that an application has declared on a mounted table with those of a database."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """`Definition`: an index of an application without any SQL. This module also has the reasons to refuse an index."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import md5
 from typing import Any, Literal, NamedTuple, Never, NotRequired, TypedDict

@@ -1,7 +1,5 @@
 """The Alembic operations `op.create_qstore_index` and `op.drop_qstore_index`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from alembic.operations import MigrateOperation, Operations

@@ -1,7 +1,5 @@
 """Finds the operations on indexes that autogenerate proposes. It obeys `include_object` and `include_name`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from sqlalchemy import Column, Connection, Index, MetaData, Table

@@ -1,7 +1,5 @@
 """Deletes the keys with a prefix, or the expired keys, in batches."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

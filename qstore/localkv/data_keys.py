@@ -1,7 +1,5 @@
 """Counts the keys that an application would miss if its localkv were dropped."""
 
-from __future__ import annotations
-
 import time
 
 from sqlalchemy import BigInteger, ColumnElement, Connection, Text, column, func, or_, select, table

@@ -1,7 +1,5 @@
 """The open `with` blocks of locks, by which a lock notices that it would wait for its own caller."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

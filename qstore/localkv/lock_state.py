@@ -1,7 +1,5 @@
 """The rules of a lock, which the sync and the async class share. This module runs no statement."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Locks in the localkv: a key with an expiry, which a thread or an asyncio task renews."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """The results of reads of the key-value store."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """Renews sync locks: one thread for all locks on an engine, however many they are."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

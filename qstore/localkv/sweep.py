@@ -3,8 +3,6 @@
 The work is proportional to what is written. Its unit is a key, and each 4 KiB of a value count as one more.
 """
 
-from __future__ import annotations
-
 import os
 from random import Random
 

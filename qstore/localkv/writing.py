@@ -5,8 +5,6 @@ needs no query first. The column `version` decides, and not the marker: a native
 `create_all`, and a caller's snapshot on PostgreSQL can show an old one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from weakref import WeakSet

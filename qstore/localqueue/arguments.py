@@ -1,7 +1,5 @@
 """Checks the arguments of the localqueue, and converts them to what it stores."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 from pydantic import BaseModel, TypeAdapter

@@ -1,7 +1,5 @@
 """Reads and deletes the keys of a mount's localkv that say which calls of a queue did not succeed."""
 
-from __future__ import annotations
-
 from sqlalchemy import Connection, LargeBinary, TableClause, Text, column, inspect, select, table
 
 from qstore.backends.access import may_read

@@ -1,7 +1,5 @@
 """Restores what a copy of the rows leaves behind, for `repair`: sequences, and which messages no worker holds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from sqlalchemy import Connection, text

@@ -1,7 +1,5 @@
 """Describes what is wrong with a store, for `migrate.check`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Literal, NamedTuple
 

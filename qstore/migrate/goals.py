@@ -1,7 +1,5 @@
 """Chooses the target revision of a migration from the format of a store and from its version table."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from types import ModuleType
 

@@ -4,8 +4,6 @@ A copy of the rows, a restore or logical replication leaves a sequence behind. A
 one, or gets the history and the result of an ended call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Finds keys that ignore case on MySQL, as after a migration that has given all tables of a database one collation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from sqlalchemy import Connection, text

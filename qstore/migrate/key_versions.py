@@ -1,7 +1,5 @@
 """Convert a localkv between its formats: `localkv.v2` has a version for each key."""
 
-from __future__ import annotations
-
 from sqlalchemy import Connection, text
 
 from qstore.backends.database.ddl import commits_ddl

@@ -1,7 +1,5 @@
 """The lock and the checks of migrations on MySQL and MariaDB, where each DDL statement commits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Resolves the arguments `naming`, `stores` and `formats` of the functions in `qstore.migrate`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from qstore.backends.binds import Bind, engine_of, resolve

@@ -1,7 +1,5 @@
 """Give the prefix to the tables that the first release created on PostgreSQL without `naming=`."""
 
-from __future__ import annotations
-
 from sqlalchemy import Connection, inspect, text
 
 from qstore.backends.database.inspection import find_earlier_naming, inspect_store

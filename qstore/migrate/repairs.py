@@ -1,7 +1,5 @@
 """Repairs a store, for `migrate.repair`."""
 
-from __future__ import annotations
-
 from sqlalchemy import Connection
 from sqlalchemy.exc import ProgrammingError
 

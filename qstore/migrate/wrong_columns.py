@@ -3,8 +3,6 @@
 A program such as pgloader creates tables with the right names, but chooses the definitions of the columns itself.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Converts the arguments of `mount` to stores and formats, and refuses names that are taken."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from sqlalchemy import MetaData

@@ -1,7 +1,5 @@
 """`mount`, which adds the tables of the stores to the metadata of an application."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from contextlib import suppress

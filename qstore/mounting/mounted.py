@@ -1,7 +1,5 @@
 """The result of `mount`: the models of the stores, and their repositories on a session or an engine."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, overload
 

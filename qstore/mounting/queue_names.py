@@ -1,7 +1,5 @@
 """Tell from the names of tables and files which queues exist, and give each store of a place a unique name."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

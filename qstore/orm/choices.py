@@ -1,7 +1,5 @@
 """A type for a text that has only a few possible values."""
 
-from __future__ import annotations
-
 from typing import Any, override
 
 from sqlalchemy import Text

@@ -7,8 +7,6 @@ This SQL is stored in the indexes of applications, and a query uses an index onl
 takes no parameter, no subquery, and on PostgreSQL only immutable functions.
 """
 
-from __future__ import annotations
-
 from decimal import Decimal
 from numbers import Number
 from typing import Any, NamedTuple, TypeGuard, override

@@ -1,7 +1,5 @@
 """Parses stored text as JSON in a query. No stored text makes `document` fail."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import reduce
 from typing import Any, Literal

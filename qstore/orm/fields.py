@@ -1,7 +1,5 @@
 """Describes a converted field of `payload` or `value_json` without SQL, so that a revision can name it in an index."""
 
-from __future__ import annotations
-
 from typing import Any, Literal, NamedTuple
 
 from sqlalchemy import Dialect, Grouping, Label

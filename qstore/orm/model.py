@@ -1,7 +1,5 @@
 """The base class of the mapped classes, native and mounted."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The path of a field in JSON. It is written into the SQL, because no database matches a parameter with an index."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, TypeIs
 

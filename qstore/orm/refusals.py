@@ -1,7 +1,5 @@
 """Lets a session refuse the writes of mapped objects that would leave a store inconsistent."""
 
-from __future__ import annotations
-
 from typing import Any, Never
 
 from sqlalchemy import Connection, event, inspect

@@ -4,8 +4,6 @@ JSON that has a string contains its characters, or else a backslash. For a missi
 this search is false. Only WHERE treats both alike, so only a condition that WHERE requires gets the search.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

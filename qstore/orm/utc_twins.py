@@ -8,8 +8,6 @@ On MySQL, a twin is a DATETIME in UTC, and `now()` is one in the session's zone.
 but a twin reads that expression in the session's zone, as PostgreSQL does.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, date, datetime, time, timedelta
 from math import floor
 from typing import Any, override

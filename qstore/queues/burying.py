@@ -1,7 +1,5 @@
 """Copies a message to the dead letters without a lease, for `tasks.drain`. The caller then deletes the message."""
 
-from __future__ import annotations
-
 from qstore.backends.database.dialect import Dialect
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.dialects import DIALECTS

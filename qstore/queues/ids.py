@@ -1,7 +1,5 @@
 """The ids of messages: `seq` in the transport, `id` in the localqueue."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 

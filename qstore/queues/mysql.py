@@ -1,7 +1,5 @@
 """The operations that both queues share on MySQL and MariaDB. `key` is the column with the ids: `id` or `seq`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from qstore.backends.database.transaction import Row, Transaction

@@ -4,8 +4,6 @@
 names, and a new connection can pin it before the previous one lets go.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The record that `peek` returns for a message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

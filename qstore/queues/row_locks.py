@@ -1,7 +1,5 @@
 """Chooses the functions that lock and pin messages, for each database with row locks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Polls and watches several queues at once, for a worker whose queues share threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any

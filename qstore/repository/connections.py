@@ -1,7 +1,5 @@
 """Functions that tell what a repository runs on, or run it on another transaction or pool."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import copy
 from typing import Any, cast

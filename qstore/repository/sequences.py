@@ -1,7 +1,5 @@
 """Lets a method that consists of several operations serve both a sync repository and its async twin."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Generator
 from inspect import isawaitable
 from typing import Any, cast

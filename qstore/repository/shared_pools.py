@@ -5,8 +5,6 @@ If the server refuses this pool a new connection, a write takes an idle connecti
 application's pool.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

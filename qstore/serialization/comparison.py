@@ -1,7 +1,5 @@
 """Compares a value with what a receiver would get, and says where they differ."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import fields, is_dataclass, replace

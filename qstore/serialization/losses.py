@@ -1,7 +1,5 @@
 """Finds the parts of a value that its JSON would lose. The descriptions omit the values, which can be confidential."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Converts values that have only the types of JSON."""
 
-from __future__ import annotations
-
 import json
 import math
 from datetime import date, time

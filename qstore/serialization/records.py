@@ -3,8 +3,6 @@
 pydantic documents the attributes `__pydantic_…__` that are used here. They are faster than its properties.
 """
 
-from __future__ import annotations
-
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Carries the stored fields that a type does not know over to an updated value. Newer code can have written them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Parses JSON that a person has typed, in a shell or in a form."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

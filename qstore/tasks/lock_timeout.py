@@ -4,8 +4,6 @@ Without any wait, the worker would never get a lock that short transactions hand
 time, one long transaction would occupy the worker's threads.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

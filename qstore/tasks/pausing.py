@@ -1,7 +1,5 @@
 """The methods of `Tasks` that pause and resume a task."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from typing import Any, overload
 

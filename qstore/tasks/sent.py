@@ -1,7 +1,5 @@
 """The result of a send, and the ways to name a call."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from qstore.calls.records import CallStatus

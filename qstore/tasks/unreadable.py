@@ -1,7 +1,5 @@
 """Finds the stored calls and schedules that the current code cannot read. It calls no task."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Sequence

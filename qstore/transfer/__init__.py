@@ -5,8 +5,6 @@ repeated. A queue takes its attempts, totals, ended and parked calls, steps and 
 The returned numbers do not include these rows.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

@@ -6,8 +6,6 @@ workers do not work on the target. Signals belong to no queue, and are exported 
 store. The pauses of tasks are exported with each named queue, so that a task also stays paused if only one queue moves.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """The tables of the activity store that are transferred, and the conversion between their rows and export lines."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property

@@ -3,8 +3,6 @@
 Each bit of such a call becomes a row of `calls` whose time is over. The workers of the target turn it into a bit again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime

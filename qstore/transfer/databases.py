@@ -1,7 +1,5 @@
 """The steps of a transfer that differ between the databases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

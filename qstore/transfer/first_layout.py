@@ -4,8 +4,6 @@ Their first line lists the stores, but does not count the rows. Each table of me
 highest id. Rows have nothing about earlier deliveries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any

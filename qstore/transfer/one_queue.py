@@ -1,7 +1,5 @@
 """Limits a transfer to one queue. Signals, schedules and dependencies on the calls of other queues stay behind."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Runs the statements of a transfer on a store."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy import Connection, CursorResult, text

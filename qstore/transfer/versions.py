@@ -1,7 +1,5 @@
 """The versions of keys, which the format `localkv.v2` has and `localkv.v1` lacks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b

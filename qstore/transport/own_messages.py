@@ -4,8 +4,6 @@ A snapshot shows the transaction's own messages, but not those that others have 
 message can seem to be the first of its group, although it is not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from weakref import WeakKeyDictionary
 

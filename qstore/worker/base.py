@@ -1,7 +1,5 @@
 """The base class of `Worker` and `AsyncWorker`, and the code that enters their `lifespan`."""
 
-from __future__ import annotations
-
 import logging
 import os
 from abc import ABC, abstractmethod

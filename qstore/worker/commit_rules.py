@@ -3,8 +3,6 @@
 Its `commit()` is real, and so ends the locks and settings of its transaction. Code that relies on them is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any, NoReturn
 

@@ -3,8 +3,6 @@
 Otherwise, the greenlets of such a task would hand their awaitables to the greenlet that has created the task.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import Context

@@ -3,8 +3,6 @@
 An outage passes by itself, and is no fault of the application. So it is retried, and starts no undo and no fallback.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Iterator
 from functools import partial

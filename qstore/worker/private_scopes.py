@@ -8,8 +8,6 @@ session. A *hook* is a function of the application that the worker calls, such a
 has a session, one attempt or hook at a time can *borrow* it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The process in which a worker runs: its replacement, its quota of messages, and SIGTERM and Ctrl-C."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """Finds where a handler hangs, and turns that into a traceback that refers to none of its frames."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

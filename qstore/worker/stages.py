@@ -1,7 +1,5 @@
 """The stages of one run of a handler, in their order: check, admit, surround, run, commit."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The applications in this directory, and the commands that their developers run."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Each application runs its test suite and its migrations, on SQLite and on PostgreSQL."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The stores in Flask applications with several databases."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Sessions that zope.sqlalchemy manages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

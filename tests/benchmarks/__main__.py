@@ -4,8 +4,6 @@ The exit code is 1 for a regression: a line marked * misses a limit that does no
 bounds are goals. A result is doubtful if it is within its bound in some rounds and not in others.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -1,7 +1,5 @@
 """The activity store after a million messages: the size of its tables, and the processor time of its calls."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The cost of an awaited call, and whether concurrent awaited publishes share commits."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -3,8 +3,6 @@
 Each call waits 0.2 s, and one worker has 20 threads. The measurement begins when the worker has parked the backlog.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ The benefit of group commit depends on the time to wake a thread, compared with 
 raw sqlite3 in one writer thread that commits for 64 other threads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """One group to which four clients publish, while four workers handle its messages. Commits wait for the disk."""
 
-from __future__ import annotations
-
 import time
 from bisect import bisect
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Whether claim and ack take as long with a million messages as with a hundred."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The time of publish, claim and ack, compared with the statements of the reference implementation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The time of each page of the dashboard, with a million messages in each of several queues."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

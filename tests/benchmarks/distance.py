@@ -4,8 +4,6 @@ Each call waits 0.2 s, and one worker has 20 threads. A proxy delays each reques
 baseline.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing

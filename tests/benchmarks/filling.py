@@ -1,7 +1,5 @@
 """Creates large stores quickly. The rows are inserted without triggers and indexes, which are restored afterwards."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The load of the section `light_load` on PostgreSQL, with more and more worker processes. This section needs Linux."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterator

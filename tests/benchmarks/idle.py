@@ -4,8 +4,6 @@ The CPU time is that of the worker's process. On SQLite, the queries leave out t
 are the same for both.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """The time of a get and a put, compared with the statements of the reference implementation."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

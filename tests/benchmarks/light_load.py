@@ -4,8 +4,6 @@ The contenders are those of the section `tasks`. The costs include what a worker
 that of the worker and the server together, also of the server's part in the send. This section needs Linux.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterator

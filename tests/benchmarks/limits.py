@@ -4,8 +4,6 @@ Each call adds one ORM row on PostgreSQL. CPU time is that of the workers and th
 This section needs Linux.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterator

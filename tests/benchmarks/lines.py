@@ -1,7 +1,5 @@
 """The results: what was measured, the limit, and whether it was met."""
 
-from __future__ import annotations
-
 import math
 from statistics import median
 from typing import Any, NamedTuple

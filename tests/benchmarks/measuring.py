@@ -4,8 +4,6 @@ Rounds are short, so that other load affects only some of them. But if the work 
 long enough to contain one. Otherwise the median would not include their cost. Such a round consists of short turns.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import time

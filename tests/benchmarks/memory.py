@@ -1,7 +1,5 @@
 """The peak memory of a process that claims 100,000 messages, or iterates over as many keys."""
 
-from __future__ import annotations
-
 import resource
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 CPU time is that of the worker and the server together. Reading it needs Linux.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

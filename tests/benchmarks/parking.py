@@ -3,8 +3,6 @@
 One worker runs in this process, and the CPU time leaves out the server. All commits wait for the disk.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import defaultdict

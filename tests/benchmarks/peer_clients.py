@@ -3,8 +3,6 @@
 The functions get the module as `Any`, because it may not be installed where the types are checked.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from importlib import import_module

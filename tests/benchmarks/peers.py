@@ -4,8 +4,6 @@ The transport delivers the messages of a group in order. The other queues do not
 the localqueue, which has similar guarantees.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from importlib import import_module

@@ -4,8 +4,6 @@ One message at a time, each contender commits three times for each message. Exce
 wait for the disk, because this would hide other costs.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ The throughput alone would be best if one process did everything. So the longest
 measured too.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable, Iterator

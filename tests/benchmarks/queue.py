@@ -1,7 +1,5 @@
 """Whether a receive takes as long with many messages that are due, in flight or expired, and the time of a cycle."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Helpers of the sections that race task queues: the server, worker processes, their costs, and the table."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager

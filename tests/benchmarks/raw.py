@@ -3,8 +3,6 @@
 They are the same as in `tests.support.reference`, without the code that lets tests interrupt them.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from pathlib import Path

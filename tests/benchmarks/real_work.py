@@ -4,8 +4,6 @@ A request adds one ORM row and sends one message. A handler adds one ORM row. Th
 queue, and that of a task and of `history=` is the plain handler. All commits wait for the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from importlib.util import find_spec

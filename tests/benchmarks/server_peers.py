@@ -4,8 +4,6 @@ Each client has its own connection, and enqueues, dequeues and acks one message 
 locked by other clients, it tries again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import warnings
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The time of payloads of 100 B, 4 KiB and 64 KiB, also with other page sizes and checkpoint intervals."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import count, product

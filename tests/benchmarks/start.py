@@ -3,8 +3,6 @@
 Each measurement is a new process with compiled modules, on SQLite.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

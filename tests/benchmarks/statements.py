@@ -1,7 +1,5 @@
 """Counts the statements of a process in its drivers. `pg_stat_statements` misses a prepared BEGIN or COMMIT."""
 
-from __future__ import annotations
-
 import mmap
 import sqlite3
 import sys

@@ -4,8 +4,6 @@ It has two tasks. `nothing` does nothing, and `row` adds an ORM row. Each append
 For the section `limits`, qstore and pgqueuer also have `limited`, which is `row` under a concurrency limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct

@@ -4,8 +4,6 @@ Each contender has its own database, and each backlog a new worker process. The 
 of the worker and the server together, so this section needs Linux. All commits wait for the disk.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Tests of the measurement code: rounds, ratios, limits, the table and the exit code."""
 
-from __future__ import annotations
-
 import importlib
 import itertools
 import json

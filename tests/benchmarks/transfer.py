@@ -1,7 +1,5 @@
 """The processor time of an import, compared with the export of the same rows."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The time of the same calls with turso and with SQLite, in one process and in four."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from itertools import count

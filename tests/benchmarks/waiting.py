@@ -3,8 +3,6 @@
 Another process publishes the messages, and reports when it committed them.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ Running each call until it waits would take minutes. So a worker parks one call,
 copies of its rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path

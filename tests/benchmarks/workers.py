@@ -3,8 +3,6 @@
 Each round measures how long it takes to handle a number of messages that were published before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import warnings

@@ -1,7 +1,5 @@
 """One application with each engine of the section `workflows`. Each step, child and link notes when it ran."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from importlib import import_module

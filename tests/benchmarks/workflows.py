@@ -3,8 +3,6 @@
 Each contender has its own database and worker process, and the contenders take turns. Like `tasks`, it needs Linux.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """After a bad night, an operator asks the command line what happened, and pauses a queue."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Iterator

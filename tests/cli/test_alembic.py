@@ -1,7 +1,5 @@
 """The `alembic` command on a directory and on one file, and its errors."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

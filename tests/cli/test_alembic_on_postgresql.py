@@ -1,7 +1,5 @@
 """The `alembic` command with the repository's alembic.ini on a PostgreSQL database."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

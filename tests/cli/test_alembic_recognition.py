@@ -1,7 +1,5 @@
 """The `alembic` command refuses a file that is not a store with a one-line error, and no file changes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The commands leave an application's database as it is, except for the rows and tables that the user wants."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

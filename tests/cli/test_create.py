@@ -1,7 +1,5 @@
 """`--create` creates a store also in a database that has other stores."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

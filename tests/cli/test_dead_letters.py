@@ -1,7 +1,5 @@
 """An operator counts dead letters by their reason, and returns or deletes only some of them."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `qstore demo` command."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The commands that a reader runs in a clone of the repository, and the files that they look for."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The `qstore` command in a shell. Each test runs several commands on the same stores."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

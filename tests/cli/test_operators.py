@@ -1,7 +1,5 @@
 """An operator finds out why a queue is stuck, and frees it with the command that `explain` prints."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Each command that `doctor` and `explain` print corrects the problem, on files, in applications and on a server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

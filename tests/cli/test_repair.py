@@ -1,7 +1,5 @@
 """The command `qstore repair`. It prints one line for each store."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import closing
 from pathlib import Path

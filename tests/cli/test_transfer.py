@@ -1,7 +1,5 @@
 """`qstore copy`, `export` and `import` in a shell."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -1,7 +1,5 @@
 """The command `qstore web`. It only ever listens on loopback here."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The command `qstore work`."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

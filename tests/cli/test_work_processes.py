@@ -1,7 +1,5 @@
 """`qstore work --processes` loses no message, and leaves no process behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

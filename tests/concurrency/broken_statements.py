@@ -1,7 +1,5 @@
 """Replaces parts of SQL statements, so that tests can show that they detect a wrong one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

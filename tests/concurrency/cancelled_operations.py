@@ -1,7 +1,5 @@
 """Random operations for tests that cancel calls, and a model of the contents of the stores."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from random import Random

@@ -1,7 +1,5 @@
 """Async repositories of the three stores, opened or mounted in different ways, for tests that cancel calls."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@
 Prints the number of comparisons. If a history differs, set QSTORE_TEST_HISTORY to replay it.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

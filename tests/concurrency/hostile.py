@@ -1,7 +1,5 @@
 """Random histories in which another program writes to a store in every way that SQLite allows."""
 
-from __future__ import annotations
-
 import sqlite3
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Compares the messages of `receive` with the reference SELECT after another program has written to the queue."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

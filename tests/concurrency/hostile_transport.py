@@ -1,7 +1,5 @@
 """Compares the message of `claim` with the reference SELECT after another program has written to the transport."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Workers that are killed by the test at a random time, or by themselves before a given statement."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

@@ -4,8 +4,6 @@ Each process writes one line at a time to its own file, so that a line survives 
 which is the same for all processes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Workers that call random operations of one transport on PostgreSQL, and record them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress

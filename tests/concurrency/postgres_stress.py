@@ -4,8 +4,6 @@
 obvious claim, whose errors the test must detect.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

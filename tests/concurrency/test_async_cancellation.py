@@ -1,7 +1,5 @@
 """A cancelled call has either happened completely or not at all, and leaves no locks or connections behind."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Cancelled calls that wait for the write lock, for other calls, or for a store to open or close."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """One async store is used by many tasks, event loops, threads and processes, also together with sync repositories."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sqlite3

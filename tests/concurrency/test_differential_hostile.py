@@ -3,8 +3,6 @@
 `python -m tests.concurrency.differential` runs for longer.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from contextlib import closing

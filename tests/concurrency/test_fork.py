@@ -1,7 +1,5 @@
 """After a fork, the child opens its own connection to the store, and the parent's connection is not affected."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The process forks while another thread opens a file. The child inherits SQLite's state, but not its locks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

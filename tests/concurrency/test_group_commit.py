@@ -1,7 +1,5 @@
 """Concurrent writes share a commit. Each call has its own result and its own error."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

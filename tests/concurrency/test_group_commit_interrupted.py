@@ -1,7 +1,5 @@
 """Exceptions from signal handlers and time limits interrupt writes that share a commit."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import signal

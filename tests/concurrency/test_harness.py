@@ -1,7 +1,5 @@
 """Runs the harness briefly. `python -m tests.concurrency.harness` runs for longer."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

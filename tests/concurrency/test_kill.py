@@ -1,7 +1,5 @@
 """A process can be killed at any time. Each operation has then happened completely or not at all."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from pathlib import Path

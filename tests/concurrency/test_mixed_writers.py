@@ -1,7 +1,5 @@
 """Processes with qstore and processes with the reference implementation use one file at the same time."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """On PostgreSQL, delays end while several workers look for messages. No worker takes that for an empty store."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

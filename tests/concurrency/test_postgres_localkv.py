@@ -1,7 +1,5 @@
 """Keys on PostgreSQL that another transaction is changing, or that expire during a statement."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The queue and the key-value store on PostgreSQL under load. Case H30."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Each host is a network namespace, which is connected to this one by a veth pair.
 the server.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Two concurrent operations of the transport on one group on PostgreSQL, in every order."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Runs the stress test briefly. `python -m tests.concurrency.postgres_stress` runs for longer."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

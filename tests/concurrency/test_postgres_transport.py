@@ -3,8 +3,6 @@
 H30 and H31.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Random calls that run one after another return what the model of the store expects, on every back end."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

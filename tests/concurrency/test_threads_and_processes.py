@@ -1,7 +1,5 @@
 """Many threads share one repository, and many processes share one file."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 On SQLite, a program that only knows the format uses the same file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Processes share a store with turso, with the same guarantees as with SQLite."""
 
-from __future__ import annotations
-
 import fcntl
 import sqlite3
 import subprocess

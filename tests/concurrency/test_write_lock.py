@@ -1,7 +1,5 @@
 """Processes that wait for SQLite's write lock queue up in an empty file beside the database."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """A file whose statements a test can see."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Workers that use a store with qstore or with the reference implementation, and log each step."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """A queue with its activity store, on any back end."""
 
-from __future__ import annotations
-
 from copy import copy
 from dataclasses import replace
 from typing import Any

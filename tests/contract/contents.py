@@ -1,7 +1,5 @@
 """Compare the contents of tables before and after a call."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """The same calls for the transport and the localqueue."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from qstore import Event

@@ -1,7 +1,5 @@
 """Stores with rows for every operation, and a list of all operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

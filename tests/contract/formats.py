@@ -1,7 +1,5 @@
 """Marks that choose the format of the localkv in a test's back end. Without one, it is `localkv.v1`."""
 
-from __future__ import annotations
-
 import pytest
 
 V1, V2 = "localkv.v1", "localkv.v2"

@@ -1,7 +1,5 @@
 """Hold or check the write lock from another connection, and back ends with a short lock timeout."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

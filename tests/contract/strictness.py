@@ -1,7 +1,5 @@
 """What the default of `strict` lets a test expect."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 
 import pytest

@@ -1,7 +1,5 @@
 """`ack_many` of transport and localqueue acks all messages in one transaction, or none if one of them is stale."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

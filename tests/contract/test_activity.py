@@ -1,7 +1,5 @@
 """What workers write to the activity store, and the pause and the backlog of a queue."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What the activity store keeps about calls, with and without the revision `activity.v1.1`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`prune` keeps the tables of the activity store within their limits."""
 
-from __future__ import annotations
-
 import pytest
 
 from qstore.activity import Presence, Total, pruning

@@ -1,7 +1,5 @@
 """Invalid arguments are refused before a write. The error names the field."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """A message that was delivered to a cancelled call is given back at once (lifecycle 5)."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """`close` leaves no connection open, whatever other threads or tasks are doing with the repository."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """With aiosqlite, the repository of `with_dedicated_pool` goes to the driver's thread once for each operation."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import asynccontextmanager, closing

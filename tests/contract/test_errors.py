@@ -1,7 +1,5 @@
 """The error classes: their hierarchy, their attributes, and that they can be pickled."""
 
-from __future__ import annotations
-
 import pickle
 import sqlite3
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Call functions that are not methods of a repository with values of any type."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

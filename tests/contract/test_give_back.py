@@ -1,7 +1,5 @@
 """Messages that a worker returns before it has begun to handle them."""
 
-from __future__ import annotations
-
 import pytest
 
 from qstore import InvalidType

@@ -1,7 +1,5 @@
 """A repository in a caller's transaction leaves its commit and rollback to the caller."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

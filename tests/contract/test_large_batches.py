@@ -1,7 +1,5 @@
 """A batch works as its single calls would, also if it fills several statements. On SQLite it needs few of them."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Expiry of keys in localkv: TTLs, and the deletion of expired keys on read."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

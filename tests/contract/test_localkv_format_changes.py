@@ -1,7 +1,5 @@
 """A repository stays correct if the format of its store changes, or if it shares a mount with another format."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Pages of localkv equal the results of OFFSET, even if keys change between two pages."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

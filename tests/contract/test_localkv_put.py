@@ -1,7 +1,5 @@
 """`put`, `put_many` and `delete` of localkv."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier

@@ -1,7 +1,5 @@
 """`scan_prefix` and `iter_prefix` of localkv."""
 
-from __future__ import annotations
-
 import pytest
 
 from qstore import InvalidInput

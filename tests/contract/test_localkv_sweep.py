@@ -1,7 +1,5 @@
 """Writes delete expired keys, in small portions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`get_entry`, `if_version` and the cursor of `localkv.v2`."""
 
-from __future__ import annotations
-
 import json
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Dead letters of the localqueue: messages that were set aside, and return to their old places (lifecycle 3)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Delayed messages and extended visibility timeouts of the localqueue (lifecycle 1)."""
 
-from __future__ import annotations
-
 import pytest
 
 from qstore import InvalidInput, StaleReceipt

@@ -1,7 +1,5 @@
 """`previous_lease_expired` tells whether the worker that received a message before may have crashed (lifecycle)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

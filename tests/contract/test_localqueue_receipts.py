@@ -1,7 +1,5 @@
 """`ack` and `nack` of localqueue, by receipt handle."""
 
-from __future__ import annotations
-
 import pytest
 
 from qstore import LocalQueueRepository, ReceivedMessage, StaleReceipt

@@ -1,7 +1,5 @@
 """`receive` of localqueue."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from uuid import UUID

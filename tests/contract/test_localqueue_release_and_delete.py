@@ -1,7 +1,5 @@
 """`release` and `delete` of the localqueue, with which an operator acts on a message of any worker (lifecycle 7)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`send`, `send_many` and `purge` of localqueue."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """A claim or receive raises an error if a trigger, index or side table is missing. It never returns None instead."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

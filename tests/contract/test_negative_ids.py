@@ -1,7 +1,5 @@
 """Another program can give a message any id of 64 bits. All methods take such a message."""
 
-from __future__ import annotations
-
 import pytest
 
 from qstore import StaleReceipt

@@ -1,7 +1,5 @@
 """Open new and existing stores, and files of other programs. Check the settings of the connections."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from contextlib import closing

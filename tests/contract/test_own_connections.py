@@ -1,7 +1,5 @@
 """What a worker needs to stay alive: a pool of its own, and an end to calls that get no answer."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager

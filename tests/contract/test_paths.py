@@ -1,7 +1,5 @@
 """Which file a path names. The rules are the same for all stores, for the async classes and for the command line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

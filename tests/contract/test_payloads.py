@@ -1,7 +1,5 @@
 """Payloads are stored only as JSON, and decoded when they are read."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from math import inf, nan

@@ -1,7 +1,5 @@
 """Reading messages without a claim, and the store's time."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A read-only repository never writes, and does not delete expired keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Leases, messages and pages are immutable, can be copied, and decode their payload once, on first access."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from dataclasses import FrozenInstanceError

@@ -3,8 +3,6 @@
 They must not block valid rows.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path

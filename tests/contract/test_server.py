@@ -1,7 +1,5 @@
 """Additional columns on PostgreSQL, and a read-only database."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import cast

@@ -1,7 +1,5 @@
 """Acks in sessions of the application on PostgreSQL."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session

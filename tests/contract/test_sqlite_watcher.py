@@ -1,7 +1,5 @@
 """What the thread that watches an application's SQLite file runs while a call waits for a message."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sqlite3

@@ -1,7 +1,5 @@
 """Strict acks, what their errors tell, and messages that are given back with a delay."""
 
-from __future__ import annotations
-
 import pickle
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Every operation takes effect completely or not at all. If it may write, it takes the write lock first."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """`attempt` and `previous_lease_expired` of a lease (lifecycle 2)."""
 
-from __future__ import annotations
-
 from tests.support.backends import Backend, ManualClock
 from tests.support.events import claim, event
 

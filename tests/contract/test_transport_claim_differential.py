@@ -1,7 +1,5 @@
 """A claim returns the same message as the statement of the reference implementation, in any state of the tables."""
 
-from __future__ import annotations
-
 from itertools import chain
 from random import Random
 from typing import Any

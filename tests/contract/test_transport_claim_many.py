@@ -1,7 +1,5 @@
 """`claim_many` leases the first message of several groups."""
 
-from __future__ import annotations
-
 import pytest
 
 from qstore import InvalidInput, Lease, TransportRepository

@@ -1,7 +1,5 @@
 """Which message a claim returns."""
 
-from __future__ import annotations
-
 from math import inf, nextafter
 
 import pytest

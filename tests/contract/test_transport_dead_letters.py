@@ -1,7 +1,5 @@
 """Dead letters of the transport (lifecycle 3)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

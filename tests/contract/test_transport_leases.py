@@ -1,7 +1,5 @@
 """`ack`, `nack` and `extend` of the transport, and how they detect stale leases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from math import inf, nextafter

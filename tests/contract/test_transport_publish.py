@@ -1,7 +1,5 @@
 """`publish` and `publish_many` of the transport."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

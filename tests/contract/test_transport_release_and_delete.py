@@ -1,7 +1,5 @@
 """`release` and `delete` of the transport, which operators use without a lease (lifecycle 7)."""
 
-from __future__ import annotations
-
 import pytest
 
 from qstore import StaleLease

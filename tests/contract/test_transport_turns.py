@@ -1,7 +1,5 @@
 """The order of groups that were drained and come back, on SQLite."""
 
-from __future__ import annotations
-
 import pytest
 
 from qstore import TransportRepository

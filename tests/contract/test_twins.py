@@ -1,9 +1,8 @@
 """The async repositories have the same methods and arguments as the sync ones."""
 
-from __future__ import annotations
-
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any, get_overloads
 
@@ -33,7 +32,7 @@ def _public_names(kind: type) -> list[str]:
 
 def _signature(function: Callable[..., Any], *otherwise: tuple[str, str]) -> list[tuple[Any, ...]]:
     """Return the arguments (name, kind, default, annotation) and the return type. Replaces some of the types."""
-    signature = inspect.signature(function)
+    signature = inspect.signature(function, annotation_format=Format.STRING)
     said: list[tuple[Any, ...]] = [
         (each.name, each.kind, each.default, str(each.annotation)) for each in signature.parameters.values()
     ]
@@ -122,7 +121,11 @@ def test_async_engine_and_session_functions_have_the_same_arguments(
     sync: Callable[..., Any], twin: Callable[..., Any]
 ) -> None:
     otherwise = [(r"\b(Engine|Session|Iterator)\b", r"Async\1"), (r"\b(sessionmaker|scoped_session)\b", r"async_\1")]
-    assert _signature(sync, *otherwise) == _signature(twin)
+    aliases = [
+        ("AsyncSessionBind", "AsyncEngine | async_sessionmaker[Any] | AsyncSession | async_scoped_session[Any]"),
+        ("OpenAsyncSession", "AsyncSession"),
+    ]
+    assert _signature(sync, *otherwise) == _signature(twin, *aliases)
     assert sync.__doc__
     assert f"`{sync.__name__}`" in (twin.__doc__ or "")
     assert twin.__name__ in qstore.__all__

@@ -1,7 +1,5 @@
 """Payloads that cannot be decoded do not block other messages. Only JSON is ever deserialized."""
 
-from __future__ import annotations
-
 import pickle
 import sqlite3
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A value arrives as it was sent, or is refused with the name of the field and a remedy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta

@@ -1,7 +1,5 @@
 """claim and receive with `wait=` (lifecycle 4)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Waiting calls, and what happens around them: lost wake-ups, signals, forks, closed loops, lost files and servers."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Calls that wait on several queues of one database. One statement then looks at all of them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Values of any type, which the tests pass to every public function."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from enum import Enum, IntEnum
 from fractions import Fraction

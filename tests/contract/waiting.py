@@ -1,7 +1,5 @@
 """Call the transport and the localqueue in the same way, in tests of waiting calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any

@@ -1,7 +1,5 @@
 """Stores and dashboards for the tests of the server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A task that always fails beside a running worker, for the tests of stale confirmations and double clicks."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Starts Chromium for the browser tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Servers on loopback for the browser tests. Each context manager returns the URL of its dashboard."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

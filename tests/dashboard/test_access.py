@@ -1,7 +1,5 @@
 """What the dashboard refuses."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the actions of the dashboard change."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An operator uses the dashboard in Chromium, after a worker has failed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An operator ticks calls in a list, and retries or cancels them."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

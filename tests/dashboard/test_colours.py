@@ -1,7 +1,5 @@
 """The contrast of the dashboard's colours, by the level AA of WCAG 2."""
 
-from __future__ import annotations
-
 import re
 from importlib.resources import files
 

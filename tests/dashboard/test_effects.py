@@ -1,7 +1,5 @@
 """The confirmations say what an action sets in motion, and a page lists the calls that wait for a call."""
 
-from __future__ import annotations
-
 import time
 from importlib import import_module
 

@@ -1,7 +1,5 @@
 """The dashboard below a path."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

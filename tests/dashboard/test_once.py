@@ -1,7 +1,5 @@
 """A confirmed action changes only what it has counted, and only once. The dashboard is mounted with `authorize`."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 

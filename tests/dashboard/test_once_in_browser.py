@@ -1,7 +1,5 @@
 """Stale confirmations and double clicks in Chromium, beside a running worker."""
 
-from __future__ import annotations
-
 import re
 from contextlib import closing
 from threading import Event

@@ -1,7 +1,5 @@
 """The HTML of the dashboard's pages. `test_browser.py` has what needs a browser."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy import MetaData
 

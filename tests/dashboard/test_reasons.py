@@ -1,7 +1,5 @@
 """Dead letters with the errors of real applications: long ones, and those with values or several lines."""
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 import pytest

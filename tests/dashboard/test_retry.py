@@ -1,7 +1,5 @@
 """The dashboard, `doctor` and `explain` tell the operator to retry a dead or delayed call."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

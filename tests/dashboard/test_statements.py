@@ -1,7 +1,5 @@
 """How many statements a page runs on a database with four queues."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy import Engine, MetaData, event
 

@@ -1,7 +1,5 @@
 """The databases that the dashboard can show, and its runs of `doctor`."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The list of tasks, and the page of one."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy import text
 

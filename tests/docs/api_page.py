@@ -1,7 +1,5 @@
 """The entries of the API reference."""
 
-from __future__ import annotations
-
 import re
 from inspect import ismodule
 

@@ -4,8 +4,6 @@ The charts come from `explore.ipynb`, and the screenshots from `qstore demo --we
 and takes about three minutes, because the demo's shop must first collect some history.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

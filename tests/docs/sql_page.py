@@ -1,7 +1,5 @@
 """Records the statements of docs/sql.md from real calls."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from inspect import cleandoc

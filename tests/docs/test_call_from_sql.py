@@ -1,7 +1,5 @@
 """The SQL in "Send a call from SQL" of docs/stored-calls.md sends a call."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 from sqlalchemy import Engine, MetaData

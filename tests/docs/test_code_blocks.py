@@ -6,8 +6,6 @@
 - A `text` block shows the output of the block before it. After a shell command, its numbers can differ.
 """
 
-from __future__ import annotations
-
 import importlib
 import logging
 import os

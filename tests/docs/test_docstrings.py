@@ -4,8 +4,6 @@ Each `python` block runs by itself in an empty directory, with the names that `a
 at the top level. `run` of a worker is replaced by `drain`, so it returns when no message is left.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import builtins
@@ -21,7 +19,7 @@ from dataclasses import fields, is_dataclass
 from pathlib import Path
 from pkgutil import resolve_name
 from types import CodeType, ModuleType
-from typing import Any, get_args, get_overloads
+from typing import Any, Unpack, get_args, get_origin, get_overloads
 
 import pytest
 from sqlalchemy import Engine, create_engine
@@ -149,8 +147,8 @@ def parameters_of(function: Any) -> set[str]:
     names = set[str]()
     for each in get_overloads(function) or [function]:
         for name, parameter in inspect.signature(each).parameters.items():
-            if str(parameter.annotation).startswith("Unpack["):
-                [options] = get_args(eval(parameter.annotation, inspect.unwrap(each).__globals__))
+            if get_origin(parameter.annotation) is Unpack:
+                [options] = get_args(parameter.annotation)
                 names |= options.__annotations__.keys()
             else:
                 names.add(name)

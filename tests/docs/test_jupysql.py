@@ -1,7 +1,5 @@
 """The `ipython` blocks of docs/notebooks.md run as cells."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """The page on models runs on SQLite, which has no schemas. Here, its example of a schema runs on a server."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The examples for other tools in docs/notebooks.md work on each database, also with awkward calls."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from zipfile import ZipFile

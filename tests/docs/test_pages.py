@@ -1,7 +1,5 @@
 """Readers can follow the links of the pages, and see the code without scrolling."""
 
-from __future__ import annotations
-
 import html
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """docs/sql.md shows the statements that qstore sends. With QSTORE_REWRITE_SQL=1, this test rewrites them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The Python blocks of each page pass `mypy --strict`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A view of stores with rows in every state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Dicts, data frames, charts and SQL views of the activity store."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`view.browse` counts up to a limit, and searches a limited number of rows for each page."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """`doctor` finds each kind of problem in the rows and tables of a store, and finds nothing in healthy stores."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from concurrent.futures import ThreadPoolExecutor

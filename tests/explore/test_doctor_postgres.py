@@ -1,7 +1,5 @@
 """`doctor` finds problems of a PostgreSQL server."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy import create_engine
 

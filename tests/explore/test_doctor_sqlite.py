@@ -1,7 +1,5 @@
 """`doctor` finds problems of a SQLite file, its disk and its locks, and of an application's engine."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Callable

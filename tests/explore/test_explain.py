@@ -1,7 +1,5 @@
 """`explain` says why a worker does not get a group or message, and what state a key is in."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Views and commands on a localkv in the formats `localkv.v1` and `localkv.v2`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

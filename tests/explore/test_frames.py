@@ -1,7 +1,5 @@
 """DataFrames of pandas and polars have the same columns for every kind of target."""
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The memory that a view needs depends on what it returns, and not on the size of the store."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Views and commands cover all queues of a place, and `--queue` or `queue=` chooses one."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The example notebooks run from top to bottom, and their stored outputs are current and fit for publication."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Other tools can read the files: the `%sql` magic of jupysql, and datasette."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The plots of a view."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

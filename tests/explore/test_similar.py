@@ -1,7 +1,5 @@
 """Errors that differ only in ids, numbers or addresses count as one."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy.orm import DeclarativeBase, sessionmaker
 

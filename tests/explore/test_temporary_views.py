@@ -3,8 +3,6 @@
 They have the columns of the DataFrames, and are not stored in the database.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from datetime import timedelta

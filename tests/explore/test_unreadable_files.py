@@ -1,7 +1,5 @@
 """If one file of a data directory cannot be read, the commands and views show the stores in the other files."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Views of retries, of values that other programs wrote, and of texts that have a meaning for charts or terminals."""
 
-from __future__ import annotations
-
 import io
 import sqlite3
 from contextlib import closing

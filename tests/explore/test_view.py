@@ -1,7 +1,5 @@
 """`open_view`: what it shows, which targets it accepts, and that it never writes or blocks a writer."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """A view with partly read results does not keep SQLite from writing back its write-ahead log."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`explain` and `doctor` say why a queue does not move: a pause, no worker, an unknown kind, or failures."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """Mutations of bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 

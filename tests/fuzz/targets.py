@@ -1,7 +1,5 @@
 """The functions that are fuzzed, with their initial inputs and the checks."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress

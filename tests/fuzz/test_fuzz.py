@@ -1,7 +1,5 @@
 """Random changes of files, rows and texts are accepted or refused by name, and never crash the process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

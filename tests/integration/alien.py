@@ -1,7 +1,5 @@
 """The package alienplatform in a child process. It keeps its files and threads until the process ends."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

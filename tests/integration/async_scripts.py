@@ -3,8 +3,6 @@
 Run `python -m tests.integration.async_scripts END STORE DIRECTORY`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

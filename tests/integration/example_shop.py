@@ -1,7 +1,5 @@
 """The application in `examples/orders`: its database, its server and its worker."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sqlite3

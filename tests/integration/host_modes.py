@@ -1,7 +1,5 @@
 """Application databases with their own table and the mounted stores, for each way to run transactions."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator

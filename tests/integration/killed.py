@@ -4,8 +4,6 @@ Run `python -m tests.integration.killed` with the store, the path, the operation
 If the statement is `-`, the program stops after the operation.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 import time

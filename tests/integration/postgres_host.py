@@ -1,7 +1,5 @@
 """A PostgreSQL database of an application, with its own table and filled stores."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass

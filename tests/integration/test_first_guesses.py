@@ -1,7 +1,5 @@
 """The error of a likely first guess names the call that works."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from datetime import UTC, datetime

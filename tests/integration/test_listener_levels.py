@@ -1,7 +1,5 @@
 """A pooled connection keeps the isolation level that a listener of the application has set."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Processes without threads that fork while they have a file open with turso. Each function runs in its own process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

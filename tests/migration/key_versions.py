@@ -1,7 +1,5 @@
 """Files and checks for the tests of `localkv.v2`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from uuid import RFC_4122, UUID

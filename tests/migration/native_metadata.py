@@ -1,7 +1,5 @@
 """The metadata of the models of each native store."""
 
-from __future__ import annotations
-
 from sqlalchemy import MetaData
 
 from qstore.localkv.models import KvBase

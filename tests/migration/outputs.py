@@ -1,7 +1,5 @@
 """What migrations print and log."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs functions in several processes at the same instant."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """When the activity store is created and dropped, and when not."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, timezone
 from pathlib import Path
 

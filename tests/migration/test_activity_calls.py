@@ -1,7 +1,5 @@
 """The revision `activity.v1.1` reaches a store of the previous release, and can be undone."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

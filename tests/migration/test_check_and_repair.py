@@ -1,7 +1,5 @@
 """What `migrate.check` finds wrong with the side tables, and how `migrate.repair` and `migrate.upgrade` correct it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A downgrade deletes rows only with `drop_data`, and leaves nothing else behind."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`op.drop_qstore` refuses a store with data, and with `strict=True` also one that is missing."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 import pytest

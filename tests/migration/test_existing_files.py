@@ -3,8 +3,6 @@
 All rows stay, and the other program can continue. H21.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

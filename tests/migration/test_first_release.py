@@ -1,7 +1,5 @@
 """Each way to upgrade replaces the side tables of the first release."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The reference implementation, the mapped classes, the revisions and `open` create the same schema."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Callable

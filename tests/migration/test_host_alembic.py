@@ -1,7 +1,5 @@
 """An application's own Alembic and qstore's migrations share a database, in either order. Cases H16 and H17."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from pathlib import Path

@@ -3,8 +3,6 @@
 `test_host_revisions.py` tests the revisions themselves.
 """
 
-from __future__ import annotations
-
 import configparser
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Missing and incomplete stores are created or completed. With `create=False` they are refused."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

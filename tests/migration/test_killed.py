@@ -1,7 +1,5 @@
 """If a process is killed during a migration, the database is as before it or as after it. H20."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """An upgrade from the first release that is killed at any statement loses nothing, and can run again."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

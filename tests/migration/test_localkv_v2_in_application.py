@@ -1,7 +1,5 @@
 """`mount(formats=["localkv.v2"])`: the mapped class, `create_all`, and the revisions of an application."""
 
-from __future__ import annotations
-
 import os
 import re
 from importlib.resources import files

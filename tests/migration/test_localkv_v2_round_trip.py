@@ -1,7 +1,5 @@
 """A localkv goes to `localkv.v2` and back with all keys. A kill at any statement leaves one whole format."""
 
-from __future__ import annotations
-
 import gc
 import os
 import re

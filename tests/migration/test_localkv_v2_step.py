@@ -1,7 +1,5 @@
 """The revision `localkv.v2` keeps every row, and what an application has added to the table."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The migrations of an application, and the functions of `migrate`, cover the named queues of a mount."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Several mounts in one PostgreSQL database, other schemas, unusual names, and the upgrade as an SQL script."""
 
-from __future__ import annotations
-
 import subprocess
 from shutil import which
 from typing import Any

@@ -1,7 +1,5 @@
 """Tables on PostgreSQL that another program created or damaged are completed, or refused with the difference."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tables on PostgreSQL that have the names of a store's tables, but other columns, are refused."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

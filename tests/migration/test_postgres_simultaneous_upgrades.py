@@ -1,7 +1,5 @@
 """Processes, tasks and transactions can upgrade one PostgreSQL database at the same time. H19."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

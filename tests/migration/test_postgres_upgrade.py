@@ -1,7 +1,5 @@
 """Upgrades and downgrades on PostgreSQL are atomic and repeatable, and can join the caller's transaction."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import closing

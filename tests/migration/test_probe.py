@@ -3,8 +3,6 @@
 All connections of a process to a file use the index (-shm) that the first of them has opened.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A database that does not contain the expected store is refused by name, and no file changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from shutil import copyfile

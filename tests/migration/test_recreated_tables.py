@@ -1,7 +1,5 @@
 """Triggers and side tables are restored after another program has recreated a table of a store."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The lists of revisions: released ones are frozen, and a new one reaches each way to upgrade."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

@@ -1,7 +1,5 @@
 """`migrate.sql` prints a script that creates the same schema as an upgrade."""
 
-from __future__ import annotations
-
 import re
 from contextlib import closing
 from pathlib import Path

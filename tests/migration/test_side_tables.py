@@ -1,7 +1,5 @@
 """The side tables: added to files that other programs created, removed by a downgrade, and correct in between."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from pathlib import Path

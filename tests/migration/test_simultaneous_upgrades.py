@@ -1,7 +1,5 @@
 """Processes and threads can create or upgrade one store at the same time."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The revision `localkv.v2` on turso."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A downgrade refuses to drop what unfinished calls need: their steps, and what they wait for."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 import pytest

@@ -1,7 +1,5 @@
 """`migrate.upgrade` on an engine and in a caller's transaction is atomic and repeatable."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

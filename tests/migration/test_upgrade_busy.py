@@ -1,7 +1,5 @@
 """If the application's BEGIN waits too long for the write lock, an upgrade raises qstore's `StoreBusy`."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Files that the reference implementation has written, with messages in every state."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

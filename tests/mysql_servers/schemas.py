@@ -1,7 +1,5 @@
 """Reads the schema of a database on MySQL, runs scripts on it, and interrupts migrations."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from itertools import count

@@ -1,7 +1,5 @@
 """The activity store on MySQL, beyond the contract."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

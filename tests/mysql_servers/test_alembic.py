@@ -1,7 +1,5 @@
 """The command `alembic` on MySQL and MariaDB: in an application, and in a clone of qstore."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

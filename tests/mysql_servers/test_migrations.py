@@ -1,7 +1,5 @@
 """`qstore.migrate` and `create_all` on MySQL and MariaDB, where each DDL statement commits."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Iterator

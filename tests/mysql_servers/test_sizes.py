@@ -1,7 +1,5 @@
 """The rows that a worker stores for a call fit into `max_allowed_packet`, so that limit repeats no task."""
 
-from __future__ import annotations
-
 import pytest
 
 from qstore import Reject, steps

@@ -1,7 +1,5 @@
 """The sessions that a worker takes on MySQL, and applications that keep only their own tables there."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator

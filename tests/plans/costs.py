@@ -7,8 +7,6 @@
 If a change of the costs is intended, run `python -m tests.plans.costs > tests/plans/costs.txt`.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys

@@ -1,7 +1,5 @@
 """Prepare statements on PostgreSQL, and read their plans."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Frequent operations run no more statements, write no more pages and make hardly more calls than in `costs.txt`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ BEGIN and COMMIT count as statements. The threads that a timer wakes are left ou
 machine's speed.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """SQLite uses the intended indexes for frequent statements, and does not scan or sort messages."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """On PostgreSQL, a receive does a bounded amount of work, however many delays have ended at once."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy import event
 

@@ -1,7 +1,5 @@
 """With 100,000 rows on PostgreSQL, frequent statements read few rows, also if their plan was cached earlier."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """On PostgreSQL, a redrive reads each row a few times, whatever the server's statistics say."""
 
-from __future__ import annotations
-
 import pytest
 
 from qstore.localqueue.postgresql import statements as queue

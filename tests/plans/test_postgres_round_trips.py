@@ -1,7 +1,5 @@
 """On PostgreSQL, an operation outside a transaction is one statement and one round trip, without BEGIN and COMMIT."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -5,8 +5,6 @@ The worker's clock stands still. Otherwise its batches and its periodic work wou
 the same reason, the threads that a timer wakes are left out: the longer the run takes, the more rounds they make.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

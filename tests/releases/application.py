@@ -1,7 +1,5 @@
 """An application with a mounted transport and localqueue: `python -m tests.releases.application URL`."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

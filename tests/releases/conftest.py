@@ -1,7 +1,5 @@
 """Fixtures with the releases and the checkout."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

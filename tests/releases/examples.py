@@ -3,8 +3,6 @@
 `python -m tests.releases.examples SOURCE FILE` writes the error of each example, or null, into a JSON file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

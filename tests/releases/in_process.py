@@ -1,7 +1,5 @@
 """For the processes that run with one version of qstore."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

@@ -1,7 +1,5 @@
 """The checkout installs over the first and the latest release, also from a clone in which pip has built them."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import venv

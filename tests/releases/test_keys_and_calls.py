@@ -1,7 +1,5 @@
 """The typed values, locks, topics, cache entries, hits of limiters and calls of a release hold in the checkout."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What a release has stored opens, whole, with the checkout. `stored/cases.py` lists what must hold."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

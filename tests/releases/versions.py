@@ -1,7 +1,5 @@
 """The releases, and how to run code with one of them or with the checkout."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

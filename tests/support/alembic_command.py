@@ -1,7 +1,5 @@
 """Runs the `alembic` command in a process, with the repository's alembic.ini."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run the async repositories from sync tests, on an event loop in another thread."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A `Backend` opens repositories on a directory of real files. Tests can check the tables with plain sqlite3.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Callable, Container, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Different ways to cancel an awaited call, and checks for the time after the cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Where Chromium is, and the options that keep it off the network."""
 
-from __future__ import annotations
-
 import shutil
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")

@@ -1,7 +1,5 @@
 """Run the `qstore` command in the process of the test."""
 
-from __future__ import annotations
-
 import shlex
 from inspect import signature
 from typing import Any

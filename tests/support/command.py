@@ -1,7 +1,5 @@
 """Run the `qstore` command in its own process."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from subprocess import CompletedProcess

@@ -1,7 +1,5 @@
 """Call a dashboard in this process, and fill queues for it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Mapping

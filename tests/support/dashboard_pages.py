@@ -1,7 +1,5 @@
 """A shop to show, and its pages as a browser reads them."""
 
-from __future__ import annotations
-
 import re
 from contextlib import closing, contextmanager
 from html.parser import HTMLParser

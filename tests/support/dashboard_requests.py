@@ -1,7 +1,5 @@
 """Requests to the dashboards that the code blocks start or mount."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Empty databases, URLs and engines for tests that run on each kind of database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Short functions to create events, and to claim and receive messages."""
 
-from __future__ import annotations
-
 from qstore import Event, Lease, LocalQueueRepository, ReceivedMessage, TransportRepository
 
 

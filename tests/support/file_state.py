@@ -1,7 +1,5 @@
 """Reads what is on disk: the bytes of a directory, and a database's schema as SQLite reports it."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

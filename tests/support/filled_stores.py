@@ -1,7 +1,5 @@
 """Stores that tests copy and export: filled through their repositories, read back as plain rows."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """The findings of `doctor`, and files with problems."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

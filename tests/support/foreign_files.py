@@ -1,7 +1,5 @@
 """Databases that look like a store, but are not the expected one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

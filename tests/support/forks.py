@@ -3,8 +3,6 @@
 Each function runs in a process of its own.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

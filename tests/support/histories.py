@@ -1,7 +1,5 @@
 """Environment variables that set the number of random histories, or select one to replay."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """An application's project with its own Alembic environment, as `alembic init` creates it."""
 
-from __future__ import annotations
-
 import configparser
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Alembic revisions of an application, run in the test's process on any database."""
 
-from __future__ import annotations
-
 import io
 import sqlite3
 from contextlib import closing

@@ -3,8 +3,6 @@
 The async ones run on an event loop in another thread, so that sync tests can use them.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager

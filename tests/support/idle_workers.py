@@ -1,7 +1,5 @@
 """Workers whose queues have nothing to deliver."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Stores with rows in every state, and views of them for each kind of target."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path

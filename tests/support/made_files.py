@@ -1,7 +1,5 @@
 """Create new files with stores only once. Each test gets a copy."""
 
-from __future__ import annotations
-
 import atexit
 from functools import cache
 from pathlib import Path

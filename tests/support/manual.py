@@ -1,7 +1,5 @@
 """The README, the pages in `docs/`, and their code blocks."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """MySQL and MariaDB for the tests. QSTORE_TEST_MYSQL_URL names the server, and `--db mysql` selects its cases."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Iterator

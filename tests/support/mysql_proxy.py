@@ -1,7 +1,5 @@
 """A proxy between a driver and a MySQL server, for outages that must not reach the other tests on that server."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from typing import Literal

@@ -1,7 +1,5 @@
 """A database of an application with rows in every state, on SQLite and on MySQL."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A later release of qstore, with a revision that this one does not know."""
 
-from __future__ import annotations
-
 from importlib.resources import files
 from pathlib import Path
 

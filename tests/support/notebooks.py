@@ -1,7 +1,5 @@
 """The example notebooks, and how they run."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

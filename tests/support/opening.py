@@ -1,7 +1,5 @@
 """The ways to open or create a store's file: `open`, and `migrate` on engines of qstore and of an application."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The plugin with the options `--db`, `--slow`, `--all`, `--product`, `--seed` and `--repeat-timing`."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Generator

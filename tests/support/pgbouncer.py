@@ -1,7 +1,5 @@
 """PgBouncer in transaction pooling, in front of the PostgreSQL server of the tests."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

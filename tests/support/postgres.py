@@ -4,8 +4,6 @@ The server comes from a Python package, or from QSTORE_TEST_POSTGRES_URL. Each t
 copies of a template database that the migrations created.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Records of the workers on a PostgreSQL transport, and checks of the records and tables. Cases H30 and H31."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter, defaultdict
 from itertools import pairwise

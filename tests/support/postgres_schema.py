@@ -1,7 +1,5 @@
 """Reads the schema of a PostgreSQL database from the catalog."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Any

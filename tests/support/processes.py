@@ -1,7 +1,5 @@
 """Child processes for tests. They are always stopped at the end."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import traceback

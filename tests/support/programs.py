@@ -5,8 +5,6 @@ processor time. Tests of imports, or of how a program exits, start a new Python 
 tests on Windows, which cannot fork.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import subprocess

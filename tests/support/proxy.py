@@ -1,7 +1,5 @@
 """A proxy between a driver and a PostgreSQL server that counts round trips."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

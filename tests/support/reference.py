@@ -3,8 +3,6 @@
 Where it commits twice, each part is a separate method, so that tests can simulate a crash between them.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 `tests/golden` contains a copy of its SQL, so that the tests do not depend on qstore's own copy.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3

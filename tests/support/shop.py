@@ -1,7 +1,5 @@
 """An application with a table and both queues in one database, and its workers of both kinds."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

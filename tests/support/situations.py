@@ -1,7 +1,5 @@
 """Common situations for the tests: locked files, engines of applications, and separate programs."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

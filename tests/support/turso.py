@@ -1,7 +1,5 @@
 """Use a file with turso from other processes, as the tests of SQLite stores do with plain sqlite3."""
 
-from __future__ import annotations
-
 import atexit
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress

@@ -1,7 +1,5 @@
 """Workers for tests in which several processes share a store with turso."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Open and call the sync and the async version of a repository in the same way."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Check SQLite's write lock from another connection."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

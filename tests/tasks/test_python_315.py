@@ -20,13 +20,13 @@ type Db = Session
 """
 
 
-@pytest.fixture
-def module_with(app, tmp_path, monkeypatch):
+@pytest.fixture(params=["", "from __future__ import annotations"], ids=["deferred", "as text"])
+def module_with(request, app, tmp_path, monkeypatch):
     """Return a function that imports a module with this code, in which `task` and `calls` are the application's."""
 
     def load(code):
         path = tmp_path / "jobs.py"
-        path.write_text(HEAD + code)
+        path.write_text(request.param + HEAD + code)
         spec = importlib.util.spec_from_file_location("jobs", path)
         assert spec is not None
         assert spec.loader is not None

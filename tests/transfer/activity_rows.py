@@ -1,7 +1,5 @@
 """Read the tables of an activity store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime

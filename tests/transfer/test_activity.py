@@ -1,7 +1,5 @@
 """Attempts, totals and pauses move with their queues."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta

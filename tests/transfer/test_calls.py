@@ -1,7 +1,5 @@
 """Ended calls, and the arguments in attempts, move with their queues."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`copy` moves every row without a change, and the target continues where the source stopped."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """After an interrupted copy or import, the same call succeeds. It never mixes rows of two sources."""
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Places that `copy` accepts: files, directories, servers, and the databases of applications."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

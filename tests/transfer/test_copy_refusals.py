@@ -1,7 +1,5 @@
 """What `copy` refuses. Source and target do not change."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Callable, Iterable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A copy, an export and an import keep dead letters, and what is known about earlier deliveries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

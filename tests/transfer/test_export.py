@@ -1,7 +1,5 @@
 """`export` writes a complete new file, or none. It does not change any other file."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Export, import and copy of a localkv in the formats `localkv.v1` and `localkv.v2`."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Each one arrives as it was sent, or is refused at once. The generator is seeded, so each run has the same values.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta, timezone

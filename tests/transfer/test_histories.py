@@ -4,8 +4,6 @@ A move costs far more than a message, so each example has many messages, each wi
 seeded, so each run has the same histories.
 """
 
-from __future__ import annotations
-
 import io
 from contextlib import ExitStack
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """`import_` creates the stores of a complete export, or no row at all."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Export, import and copy find the tables that later revisions add."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path

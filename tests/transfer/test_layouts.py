@@ -1,7 +1,5 @@
 """`import_` reads the files of earlier versions, and refuses those of later ones."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

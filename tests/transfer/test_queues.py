@@ -1,7 +1,5 @@
 """Export, import and copy of named queues and of several prefixes."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 from pathlib import Path

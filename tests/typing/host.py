@@ -1,7 +1,5 @@
 """A host with models, events and the stores mounted."""
 
-from __future__ import annotations
-
 from pydantic import BaseModel
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 

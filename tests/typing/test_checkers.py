@@ -1,7 +1,5 @@
 """pyright, ty and pyrefly accept the code of this folder and of the manual, and refuse the wrong calls here."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """What a type checker infers of the public surface. mypy runs over this file; the tests run what it accepts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, assert_type

@@ -1,7 +1,5 @@
 """What a type checker infers of the async twins. mypy runs over this file; the tests run what it accepts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path

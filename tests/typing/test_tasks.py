@@ -1,7 +1,5 @@
 """`send` has the signature of the function. mypy runs over this file, and tells of an ignored error that is none."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Workers that are killed in every possible way, and a process manager that starts new ones."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Run the workers of a shop, and read their leases."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

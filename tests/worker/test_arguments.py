@@ -1,7 +1,5 @@
 """A worker refuses wrong arguments when it is created."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An AsyncWorker in the background of an application."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

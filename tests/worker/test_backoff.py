@@ -1,7 +1,5 @@
 """`qstore.backoff` returns a function for `retry_delay`."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """A worker keeps running if the functions that it calls fail in unusual ways."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

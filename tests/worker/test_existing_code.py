@@ -1,7 +1,5 @@
 """A worker keeps its promises with code that was not written for it."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

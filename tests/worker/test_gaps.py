@@ -1,7 +1,5 @@
 """On SQLite, a busy worker pauses regularly, so that other connections get the write lock."""
 
-from __future__ import annotations
-
 import itertools
 import sqlite3
 import time

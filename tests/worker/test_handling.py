@@ -1,7 +1,5 @@
 """What a worker does with a message, depending on how its handler ends."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

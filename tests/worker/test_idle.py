@@ -1,7 +1,5 @@
 """What an idle worker costs, and that it still notices what happens."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Workers are killed while their tasks commit without `atomic`: no committed write is repeated or lost."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

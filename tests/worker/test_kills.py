@@ -1,7 +1,5 @@
 """Workers that are killed, stopped, and disturbed by their own handlers: each message takes effect exactly once."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A worker enters `lifespan` before its first message, and leaves it after its last one."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar

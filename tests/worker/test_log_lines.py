@@ -1,7 +1,5 @@
 """Texts of users stay text in the log of a worker."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

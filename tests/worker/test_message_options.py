@@ -1,7 +1,5 @@
 """`options_for` gives a message its own attempts, delay and timeout."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

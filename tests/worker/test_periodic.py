@@ -1,7 +1,5 @@
 """A worker calls the functions of `periodic` beside its handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -1,7 +1,5 @@
 """Nothing that a handler does with its session reaches the database before the ack."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress

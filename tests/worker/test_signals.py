@@ -1,7 +1,5 @@
 """Workers share signals with each other, and with the application."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """A worker goes on after errors, and renews its leases whatever its handlers do."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """What clients of the shop send, and what they are answered."""
 
-from __future__ import annotations
-
 from typing import Annotated, Self
 
 from fastapi import FastAPI, Header, Request, status

@@ -1,7 +1,5 @@
 """The shop's HTTP side: `uvicorn shop.api:app`."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 from fastapi import HTTPException, status

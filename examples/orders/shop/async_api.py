@@ -1,7 +1,5 @@
 """The shop's HTTP side, awaited: `uvicorn shop.async_api:app`, instead of `shop.api` or at the same time."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 from fastapi import HTTPException, status

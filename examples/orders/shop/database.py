@@ -1,7 +1,5 @@
 """The shop's one database: the SQLite file that SHOP_DATABASE names, or shop.sqlite."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Pages that start an export, show its progress, and cancel it. The address of an export has the ref of its call."""
 
-from __future__ import annotations
-
 from fastapi import APIRouter, HTTPException, status
 from fastapi.responses import HTMLResponse, RedirectResponse
 

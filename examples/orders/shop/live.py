@@ -1,7 +1,5 @@
 """A page that shows each order when it is charged, with server-sent events."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Annotated

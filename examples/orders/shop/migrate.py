@@ -1,7 +1,5 @@
 """Upgrade the database: `python -m shop.migrate`. This is the same as `alembic upgrade head`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from alembic import command

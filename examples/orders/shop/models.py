@@ -1,7 +1,5 @@
 """The shop's tables, with qstore's beside them."""
 
-from __future__ import annotations
-
 from sqlalchemy import ForeignKey
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 

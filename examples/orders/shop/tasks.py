@@ -1,7 +1,5 @@
 """What the shop does in the background."""
 
-from __future__ import annotations
-
 import logging
 import time
 from datetime import timedelta

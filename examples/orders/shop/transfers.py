@@ -1,7 +1,5 @@
 """Orders that the customer pays by bank transfer. A task waits until the bank reports the payment."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 from fastapi import APIRouter, HTTPException, status

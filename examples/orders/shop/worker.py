@@ -1,7 +1,5 @@
 """The worker of both queues: `qstore work shop.worker:worker`. You can start several of them."""
 
-from __future__ import annotations
-
 from shop.database import Session
 from shop.tasks import tasks
 

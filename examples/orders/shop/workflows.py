@@ -1,7 +1,5 @@
 """Starts the workflows of the shop, and shows how far they are."""
 
-from __future__ import annotations
-
 from fastapi import APIRouter, HTTPException, status
 
 from qstore import write_session

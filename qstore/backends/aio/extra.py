@@ -1,7 +1,5 @@
 """The packages that SQLAlchemy's async engines need."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module

@@ -5,8 +5,6 @@ connector of Google Cloud SQL, can refuse those loops. The calls of the driver t
 other work stays in the thread, so that it does not delay the application.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

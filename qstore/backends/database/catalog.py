@@ -4,8 +4,6 @@ On PostgreSQL, SQLAlchemy's reflection also reads types, defaults and comments, 
 table. That would nearly double the time to open a store.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from sqlalchemy import Connection, Inspector, text

@@ -4,8 +4,6 @@ Without this, each idle worker of a fleet counts and claims for each message. Th
 speed, so no leader is needed.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import time

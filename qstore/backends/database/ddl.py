@@ -1,7 +1,5 @@
 """Runs the statements that create a store, so that they can run again after an interruption."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from sqlalchemy import Connection, Dialect

@@ -4,8 +4,6 @@ A statement that the databases share is a cached function of the dialect. Argume
 except those of the methods that return the values of parameters.
 """
 
-from __future__ import annotations
-
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ The caller can catch the operation's error. Its commit would then succeed withou
 run later statements in a new transaction, and PostgreSQL answers the commit with a rollback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple

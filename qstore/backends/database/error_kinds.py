@@ -1,7 +1,5 @@
 """The codes of the drivers, and what kind of error each stands for. `worker/outages.py` decides what follows."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import traceback

@@ -4,8 +4,6 @@ A call that waits for a queue is woken, and then claims by itself. In that way, 
 pool. A *feed* stands for all readers of one store, and knows which statements they need.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

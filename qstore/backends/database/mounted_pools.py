@@ -10,8 +10,6 @@ The same holds one level down. While a send keeps a connection of this pool for 
 and middleware run. Their operations get a further pool, which exists only if they need it.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

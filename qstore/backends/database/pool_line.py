@@ -4,8 +4,6 @@ In SQLAlchemy's pool, a caller that returns a connection can take it again befor
 caller then waits behind all others again.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The backoff with which qstore repeats its own transaction after a conflict."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """The records of a `claim` or `receive` that waits for messages. `watcher.py` wakes such calls."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Runs the operations of a store on an engine for MySQL or MariaDB. Each write is a READ COMMITTED transaction."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterator

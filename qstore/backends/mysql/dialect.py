@@ -1,7 +1,5 @@
 """The parts of the shared statements on MySQL. `database/dialect.py` says what each one means."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import override
 

@@ -1,7 +1,5 @@
 """Checks once for each engine that its server and connections suit the stores, and remembers what the server can do."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary

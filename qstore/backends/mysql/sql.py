@@ -1,7 +1,5 @@
 """Parts of the stores' statements on MySQL and MariaDB."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Sequence
 

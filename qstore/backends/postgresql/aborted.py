@@ -1,7 +1,5 @@
 """After an SQL error, PostgreSQL aborts a transaction until its rollback, or the rollback to a savepoint."""
 
-from __future__ import annotations
-
 from sqlalchemy import Connection
 
 from qstore.backends.database.ended_transactions import refuse_commit

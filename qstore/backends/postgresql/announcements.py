@@ -1,7 +1,5 @@
 """Tracks the notifications of one channel, and decides when the listener polls without a notification."""
 
-from __future__ import annotations
-
 import time
 
 from qstore.backends.postgresql.notifier import CHECK_INTERVAL, NOTIFY_INTERVAL, Channel

@@ -1,7 +1,5 @@
 """Arrays of text for pg8000, which leaves `null` and `Null` unquoted, so that the server reads them as SQL NULL."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

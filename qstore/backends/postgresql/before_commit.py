@@ -3,8 +3,6 @@
 Earlier, their row locks would make other transactions wait for the caller's work, and could cause deadlocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from weakref import WeakKeyDictionary
 

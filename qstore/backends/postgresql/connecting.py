@@ -3,8 +3,6 @@
 By default, psycopg waits 130 s for each host that does not answer, and asyncpg never gets beyond the first one.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 from weakref import WeakSet

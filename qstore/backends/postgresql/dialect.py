@@ -1,7 +1,5 @@
 """The parts of the shared statements on PostgreSQL. `database/dialect.py` says what each one means."""
 
-from __future__ import annotations
-
 from typing import override
 
 from qstore.backends.database.dialect import ReturningDialect

@@ -1,7 +1,5 @@
 """Reads the servers that a URL names. It has several if a standby can take over from the primary."""
 
-from __future__ import annotations
-
 import os
 import re
 from urllib.parse import unquote, urlencode

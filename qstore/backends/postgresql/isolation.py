@@ -1,7 +1,5 @@
 """Finds out the isolation level of transactions on PostgreSQL."""
 
-from __future__ import annotations
-
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Dialect, Engine

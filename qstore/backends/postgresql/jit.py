@@ -4,8 +4,6 @@ The server compiles each query whose estimated cost is high. For a query with ma
 calls, that takes far longer than running it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Lets a worker find the connections that a server no longer has, as after a failover."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy import Connection, Engine

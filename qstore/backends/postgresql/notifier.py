@@ -14,8 +14,6 @@ Queues and feeds have a channel each, with its own locks and intervals, so that 
 notification of a feed can have a payload, which says which readers to poll first.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress

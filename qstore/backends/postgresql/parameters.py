@@ -1,7 +1,5 @@
 """Translates the parameters of a URL between libpq (psycopg, psycopg2, psql) and asyncpg."""
 
-from __future__ import annotations
-
 import math
 import os
 from typing import Any

@@ -4,8 +4,6 @@ So qstore prepares no statements there, and changes no setting of a session. Oth
 in the next session, and other clients would get the setting.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy import URL

@@ -3,8 +3,6 @@
 A trip costs more CPU time than most statements, and SQLAlchemy makes three or four trips for each statement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Callable

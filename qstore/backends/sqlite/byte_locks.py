@@ -1,7 +1,5 @@
 """Locks on single bytes of a file, which the operating system releases when their process ends. No call waits."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

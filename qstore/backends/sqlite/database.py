@@ -1,7 +1,5 @@
 """A store on a SQLite file that qstore opened."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """SQLAlchemy engines on one SQLite file, with the settings of every store."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy import URL, Connection, Engine, Pool, QueuePool, create_engine, event

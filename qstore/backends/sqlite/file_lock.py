@@ -6,8 +6,6 @@ would be lost silently. So each process that uses turso holds a shared lock (flo
 so only if the lock file exists. A store that was never open in turso has no lock file.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import struct

@@ -4,8 +4,6 @@ A child inherits SQLite's record of the locks that the process holds, but not th
 during the fork, all connections of the child to that file would write without locks, and commits would be lost.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

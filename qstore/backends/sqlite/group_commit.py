@@ -9,8 +9,6 @@ other's writes, and never hold a Python lock. They only hold SQLite's write lock
 it in one C call: Python raises nothing between the start of an `except` block and the end of its first C call.
 """
 
-from __future__ import annotations
-
 import _thread  # starts a thread in one C call. An interrupted `threading.Thread.start` may or may not have started it
 import asyncio
 import queue

@@ -10,8 +10,6 @@ still writes safely. The operating system releases the bytes of a process that i
 The threads of one process wait for each other in `group_commit.py`.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """Creates the file of a new database without rights for other users. SQLite gives its log the same mode."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from secrets import token_hex

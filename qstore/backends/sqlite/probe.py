@@ -1,7 +1,5 @@
 """Inspects a SQLite file before qstore opens it, without changing the file or its write-ahead log."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import stat

@@ -1,7 +1,5 @@
 """Finds out when a SQLite file changes: one thread of the process polls `PRAGMA data_version`."""
 
-from __future__ import annotations
-
 import logging
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """SQLAlchemy dialect for turso with async engines, `sqlite+qstore_aioturso`. Each connection runs in its own thread."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A DB-API driver for turso that behaves like `sqlite3` and raises its errors."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import warnings

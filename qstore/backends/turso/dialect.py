@@ -1,7 +1,5 @@
 """SQLAlchemy dialect for turso, `sqlite+qstore_turso`. It raises the errors of `sqlite3`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy import URL, QueuePool

@@ -3,8 +3,6 @@
 pyturso is pinned to one version, because any release can change how processes share a file.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -7,8 +7,6 @@ start. This module has no SQL: `shared.py` has the statements that all databases
 operations that each database has in a module of its own.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass

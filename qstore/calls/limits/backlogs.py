@@ -3,8 +3,6 @@
 `interface.py` explains the term *waiter*, and `shared.py` the terms *slot* and *resume*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the operations of limits for a database."""
 
-from __future__ import annotations
-
 from qstore.calls.limits.interface import LimitOperations
 from qstore.calls.limits.mysql import MySQLLimits
 from qstore.calls.limits.postgresql import PostgreSQLLimits

@@ -12,8 +12,6 @@ a slot while another parks a call, the later of their two wake-ups sees both cha
 freeing and its wake-up share a transaction that keeps the lock of the key.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any

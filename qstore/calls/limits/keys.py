@@ -1,7 +1,5 @@
 """The keys of limits. A key names a limit and, with `by=`, the value of its argument: `SCOPE:NAME:BY=VALUE`."""
 
-from __future__ import annotations
-
 import json
 import re
 from hashlib import sha256

@@ -7,8 +7,6 @@ oldest waiters, mark them as woken, and call `make_due` of their queues. A waite
 In `parked.key`, `+` precedes the key for a call that resumes. A woken call stays a waiter for `RESERVED_FOR` seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import override

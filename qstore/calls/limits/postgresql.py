@@ -7,8 +7,6 @@ which ends with `make_due` of the queues.
 In `parked.key`, `+` precedes the key for a call that resumes. A woken call stays a waiter for `RESERVED_FOR` seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache, partial
 from typing import override

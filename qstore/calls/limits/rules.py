@@ -1,7 +1,5 @@
 """The numbers of a limit, and the records that the operations of limits take and return."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

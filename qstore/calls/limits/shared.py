@@ -10,8 +10,6 @@ A call *resumes* when it continues after a sleep, a wait or a shutdown. It then 
 count it as a start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 

@@ -5,8 +5,6 @@ Keys need no locks, because a transaction has the write lock of the whole databa
 In `parked.key`, `+` precedes the key for a call that resumes. A woken call stays a waiter for `RESERVED_FOR` seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache, partial
 from typing import override

@@ -1,7 +1,5 @@
 """Walks through the keys of the schedules that are made at run time. Each statement reads one range of keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from qstore.calls.schedules.keys import RECORDS, ScheduleId

@@ -1,7 +1,5 @@
 """The rules for the ticks of both kinds of schedule, and their sender."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Any

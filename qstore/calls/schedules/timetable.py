@@ -1,7 +1,5 @@
 """Computes the times of a schedule's ticks, from a cron expression in a time zone or from an interval."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo

@@ -5,8 +5,6 @@ earlier steps, so the call must not resume as if these were still done. The mark
 until a retry of steps replaces that row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from operator import attrgetter
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The stored form of undos: which steps have one, whether they have begun, and whether the call was cancelled."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from qstore.calls.steps import Checkpoint, Steps

@@ -4,8 +4,6 @@ Each child is in a session of its own. So the programs that it starts are in its
 process group without a session would be in the background of the terminal, where a debugger cannot read input.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

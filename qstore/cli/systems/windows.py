@@ -4,8 +4,6 @@ Each child is in a process group of its own, so that Ctrl-C reaches only the par
 object, which the programs that it starts inherit. Windows kills them when the child ends, however it ends.
 """
 
-from __future__ import annotations
-
 import ctypes
 import multiprocessing.connection
 import os

@@ -8,8 +8,6 @@ before the handler needs one, runs the listeners of `after_commit` before the re
 and Flask-SQLAlchemy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any

@@ -1,7 +1,5 @@
 """What a custom SQL element needs from the compiler and its cache."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from typing import Any
 

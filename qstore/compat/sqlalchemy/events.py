@@ -1,7 +1,5 @@
 """The undocumented parts of SQLAlchemy's events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import attrgetter
 from typing import Any

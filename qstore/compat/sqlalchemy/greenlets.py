@@ -3,8 +3,6 @@
 The public `run_sync` needs a connection or a session.
 """
 
-from __future__ import annotations
-
 from types import FrameType
 from typing import TYPE_CHECKING, cast
 

@@ -1,7 +1,5 @@
 """The condition that `Index.ddl_if` has set. SQLAlchemy has no public way to read it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy import Connection, Index

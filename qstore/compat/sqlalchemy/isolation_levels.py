@@ -1,7 +1,5 @@
 """Guards the connections of a pool while SQLAlchemy sets and resets their isolation level."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from functools import cache, partial

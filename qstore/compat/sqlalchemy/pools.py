@@ -1,7 +1,5 @@
 """The private names of engines and pools."""
 
-from __future__ import annotations
-
 import time
 from traceback import walk_tb
 

@@ -1,7 +1,5 @@
 """The private names of sessions and their transactions."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """What a compiled statement writes. No public attribute has its target or its columns."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from traceback import walk_stack

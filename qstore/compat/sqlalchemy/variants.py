@@ -1,7 +1,5 @@
 """The variants of a column's type."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Pauses or resumes a queue, or releases one of its messages."""
 
-from __future__ import annotations
-
 from qstore.common.validation import check_choice
 from qstore.dashboard.actions.form import Form
 from qstore.dashboard.actions.results import Outdated

@@ -4,8 +4,6 @@ Each form of a page has a random token. The first request stores an empty value 
 result. A further request waits for that result.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The actions on schedules."""
 
-from __future__ import annotations
-
 from qstore.dashboard.actions.form import Form
 from qstore.dashboard.actions.results import Changed
 from qstore.dashboard.pages.schedules import require_keys

@@ -1,7 +1,5 @@
 """Sends the signal that a call waits for."""
 
-from __future__ import annotations
-
 from qstore.calls.operations import Calls
 from qstore.dashboard.actions.form import Form
 from qstore.dashboard.actions.results import InvalidValue, Outdated

@@ -1,7 +1,5 @@
 """The actions that pause and resume a task."""
 
-from __future__ import annotations
-
 from qstore.dashboard.actions.form import Form
 from qstore.dashboard.source import Reachable, writing_to
 from qstore.errors import InvalidInput, short_repr

@@ -1,7 +1,5 @@
 """Read the arguments in the address of a page."""
 
-from __future__ import annotations
-
 import re
 
 from werkzeug.exceptions import NotFound

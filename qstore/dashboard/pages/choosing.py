@@ -1,7 +1,5 @@
 """Reads which calls or messages the address of a confirmation chooses: by id, ticked, by a search, or dead letters."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """The pages of failed attempts and of dead letters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from qstore.dashboard.pages.arguments import after_id, chosen_queue, given_filters

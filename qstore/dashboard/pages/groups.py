@@ -1,7 +1,5 @@
 """Decides which groups a page hides. The group of a call is often one of its arguments."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The overview page: the problems that the quick rules and the last run of `doctor` report, and each queue's state."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, replace
 from datetime import datetime

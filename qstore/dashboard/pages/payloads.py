@@ -1,7 +1,5 @@
 """Format payloads and values for reading."""
 
-from __future__ import annotations
-
 import json
 import re
 

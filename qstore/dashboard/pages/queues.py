@@ -1,7 +1,5 @@
 """The page of a queue, and what is known about one of its messages."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

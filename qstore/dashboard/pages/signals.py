@@ -1,7 +1,5 @@
 """The page of signals."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from werkzeug.exceptions import Forbidden

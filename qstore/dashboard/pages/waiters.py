@@ -1,7 +1,5 @@
 """The page that lists the calls that wait for a call."""
 
-from __future__ import annotations
-
 from heapq import nsmallest
 
 from werkzeug.exceptions import NotFound

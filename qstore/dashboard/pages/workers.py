@@ -1,7 +1,5 @@
 """The page of workers."""
 
-from __future__ import annotations
-
 from qstore.dashboard.rendering import render
 from qstore.dashboard.request_context import RequestContext
 

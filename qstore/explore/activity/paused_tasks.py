@@ -1,7 +1,5 @@
 """Reads the paused tasks."""
 
-from __future__ import annotations
-
 from sqlalchemy import select, table
 
 from qstore.activity.records import TASK_PAUSE

@@ -1,7 +1,5 @@
 """Reads the pause, workers and last attempts of one queue, for `explain` and `doctor`. Times are epoch seconds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, NamedTuple

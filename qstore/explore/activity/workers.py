@@ -1,7 +1,5 @@
 """Read the workers of an activity store, and decide which of them are alive."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import suppress

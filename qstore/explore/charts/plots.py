@@ -1,7 +1,5 @@
 """Charts of stores. They use the colour-blind safe palette of Okabe and Ito, with greys instead of black."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

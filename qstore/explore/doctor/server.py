@@ -1,7 +1,5 @@
 """The checks of `doctor` for a database on a PostgreSQL server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from sqlalchemy import Connection, text

@@ -1,7 +1,5 @@
 """The checks of `doctor` for a SQLite file, and for an application's engine on it."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

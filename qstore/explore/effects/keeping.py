@@ -1,7 +1,5 @@
 """Decides which calls a bulk action keeps."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from qstore.calls.records import parse_ref

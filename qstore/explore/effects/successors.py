@@ -1,7 +1,5 @@
 """Finds the calls that `replace=True` has superseded. A call that lists one of them waits for its successor."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from sqlalchemy import select

@@ -1,7 +1,5 @@
 """Add to the explanation of a waiting call which calls it waits for now, and where their chain ends."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Explain what a message of a localqueue waits for."""
 
-from __future__ import annotations
-
 from qstore.backends.sql import Statement
 from qstore.explore.durations import format_duration
 from qstore.explore.explain.explanation import (

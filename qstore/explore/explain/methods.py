@@ -1,7 +1,5 @@
 """`View.explain`: finds the store that has the subject of a question, and adds what is known about its call."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import replace

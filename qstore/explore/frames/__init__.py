@@ -1,7 +1,5 @@
 """Convert rows to data frames of pandas or polars, or to dicts."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

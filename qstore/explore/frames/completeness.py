@@ -1,7 +1,5 @@
 """Warns if the cap on the rows of a queue's history cuts the period that a data frame was asked for."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterable, Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Convert the fields of JSON payloads to additional columns."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The methods of a view that show what a localkv holds."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Create data frames of pandas."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Create data frames of polars."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The figures of charts and of `doctor`. The database counts and sorts, so that only the result is loaded."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Convert rows to columns and to dicts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta

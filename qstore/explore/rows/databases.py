@@ -1,7 +1,5 @@
 """The statements and expressions of a view that differ as a whole between the databases."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """The SQL that sums up the messages of each group of a transport. It reads few messages whole."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from qstore.backends.database.dialect import Dialect

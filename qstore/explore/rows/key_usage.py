@@ -1,7 +1,5 @@
 """Reads the sizes of a localkv's prefixes, its held locks and its topics. The database does the grouping."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Sequence

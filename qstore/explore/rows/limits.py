@@ -1,7 +1,5 @@
 """The limits up to which `view.browse` counts and searches, and the records that it returns."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Filters messages and dead letters by the fields of their payloads, as `CallFilter` does by arguments."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Lets a search for an error skip the values that it quotes."""
 
-from __future__ import annotations
-
 from qstore.backends.database.dialect import Dialect
 from qstore.common.quoted_values import MARKERS
 

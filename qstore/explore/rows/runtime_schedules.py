@@ -1,7 +1,5 @@
 """Read the schedules that are made at run time. Each query reads one range of keys, because there can be many."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from functools import cache, partial

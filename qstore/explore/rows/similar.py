@@ -1,7 +1,5 @@
 """Errors that differ only in ids, numbers or addresses. They count as one."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

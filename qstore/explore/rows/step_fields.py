@@ -1,7 +1,5 @@
 """The SQL that reads the table `steps`: the fields of a checkpoint, and lookups among the rows of its call."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from sqlalchemy import FromClause, Text, case, false, func, literal_column, select, true

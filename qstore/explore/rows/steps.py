@@ -5,8 +5,6 @@ queries for its stored columns. The long expressions, which parse JSON, stand on
 subqueries and not WITH clauses, so that a filter by `ref` or `queue` reaches the tables.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """How a sentence refers to the messages of a queue: as calls with their refs, or as messages with their ids."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 A rule is a function that yields `Problem`s. To add one, write it and list it here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 

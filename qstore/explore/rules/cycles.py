@@ -1,7 +1,5 @@
 """The rule that reports calls which wait for each other."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 

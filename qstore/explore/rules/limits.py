@@ -1,7 +1,5 @@
 """The rule that reports calls which have waited long for a concurrency limit or rate limit, or for a worker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from qstore.errors import short_repr

@@ -1,7 +1,5 @@
 """The rules that say whether the calls of a queue move. Only the dashboard applies them, for each request."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 

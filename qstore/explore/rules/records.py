@@ -1,7 +1,5 @@
 """The input and the output of a rule: the facts about a queue, and a problem."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime

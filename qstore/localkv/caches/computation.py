@@ -5,8 +5,6 @@ Before a computation, the entry gets a *reservation*: a random text in place of 
 a reservation, so the first result stays.
 """
 
-from __future__ import annotations
-
 from secrets import token_hex
 
 from qstore.backends.database.error_kinds import is_write_refused

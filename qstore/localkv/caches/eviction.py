@@ -5,8 +5,6 @@ The keys of a bounded cache are hashes. So each *range* of hashes has its share 
 can exceed the share of a short range even in a nearly empty cache, so such a range is extended first.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """How the entries of a cache are stored: under hashed keys, and for `kv.cache` as JSON that can be compressed."""
 
-from __future__ import annotations
-
 import zlib
 from hashlib import sha256
 

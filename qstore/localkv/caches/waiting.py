@@ -3,8 +3,6 @@
 Of the waiters for one value in a process or event loop, only one polls, so that the pool stays free for other requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

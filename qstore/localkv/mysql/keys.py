@@ -1,7 +1,5 @@
 """The operations of `localkv/keys.py` on MySQL and MariaDB. They lock only keys that a plain read has found."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from qstore.backends.database.transaction import Row, Transaction

@@ -7,8 +7,6 @@ and block the inserts of other keys. So `_lock` first inserts the key as a *plac
 as absent. The operation then overwrites or deletes the placeholder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 from uuid import uuid4

@@ -4,8 +4,6 @@ Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `b
 `docs/sql.md` shows the main statements in full, as the database receives them.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 from qstore.backends.mysql.sql import by_text, for_update, on_duplicate_key

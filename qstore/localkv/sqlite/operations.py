@@ -1,7 +1,5 @@
 """The operations of the key-value store on SQLite. Times are epoch milliseconds."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

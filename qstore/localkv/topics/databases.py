@@ -1,7 +1,5 @@
 """The operations that topics need, for each database."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

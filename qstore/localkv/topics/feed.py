@@ -1,7 +1,5 @@
 """The subscribers that wait for the entries of one localkv. The watcher of its database reads for all of them."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The poll of all topics, which finds the entries without a hint. Its pauses grow with the number of topics."""
 
-from __future__ import annotations
-
 import math
 from itertools import islice
 

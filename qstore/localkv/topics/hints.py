@@ -3,8 +3,6 @@
 Its cost does not grow with the topics or with the other keys. `full_poll` finds the entries that it misses.
 """
 
-from __future__ import annotations
-
 import math
 
 from qstore.backends.database.feeds import Read

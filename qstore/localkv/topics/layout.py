@@ -8,8 +8,6 @@ The head expires one to two days after the last entry. The next head begins a ne
 Times are milliseconds.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """The operations of topics on MySQL and MariaDB. To append, two statements lock the head, and one writes all keys."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from qstore.backends.database.transaction import Transaction

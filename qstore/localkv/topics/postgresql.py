@@ -1,7 +1,5 @@
 """Appends entries to a topic on PostgreSQL, with one statement that also notifies the processes that subscribe."""
 
-from __future__ import annotations
-
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.postgresql.notifier import FEEDS
 from qstore.backends.sql import LIMIT_LOCK_WAIT, Statement

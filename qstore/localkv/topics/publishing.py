@@ -1,7 +1,5 @@
 """Writes entries: at once, or during the commit of a session, so that the topic is locked only for a moment."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import groupby
 

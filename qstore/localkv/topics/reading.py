@@ -1,7 +1,5 @@
 """Reads the entries after a position, for any number of subscribers at once. It reads only exact keys."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """The operations of topics on SQLite. The transaction that appends entries has the write lock."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from qstore.backends.database.transaction import Transaction

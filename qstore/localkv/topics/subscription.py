@@ -1,7 +1,5 @@
 """One subscriber, sync or async. It reads its backlog through the pool, and then waits for the watcher's pages."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

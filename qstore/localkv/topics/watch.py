@@ -1,7 +1,5 @@
 """The wait of subscribers for their next page."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -6,8 +6,6 @@ Times are epoch milliseconds of the server's clock. The column `ready` is false 
 RELEASE_EXPIRED makes the message available again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from qstore.backends.database.transaction import Row, Transaction

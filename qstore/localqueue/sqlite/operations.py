@@ -5,8 +5,6 @@ Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `b
 Times are epoch milliseconds. A message is visible, or due, if `visible_at <= now`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Turns the notes of a transaction's flushes into calls, at its commit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 from typing import Any

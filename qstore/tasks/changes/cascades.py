@@ -1,7 +1,5 @@
 """Finds out whether the `ON DELETE` of a deletion would reach a watched row. The database would send no call for it."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ A *watch* is one use of `Tasks.on`: a task, a model and some events. A *note* sa
 deleted one row, or has changed its primary key. A change is *muted* if it was made in `Tasks.muted`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Reads the result of a call, and polls until the call has ended."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Parked one by one, thousands of calls would hold up the other calls for a long time.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from secrets import SystemRandom

@@ -11,8 +11,6 @@ The sender of a signal wakes the calls that wait for it, except a call that is b
 that has parked such a call checks it for a while.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Checks whether a call may start: its deadline, its dependencies, and a newer call with its key."""
 
-from __future__ import annotations
-
 from qstore.calls.causes import BY_CANCEL, Cause
 from qstore.calls.deadlines import until_deadline
 from qstore.calls.dependencies import PARKED_FOR, Dependencies

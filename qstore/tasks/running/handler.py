@@ -1,7 +1,5 @@
 """The handler of a worker of tasks. It creates a `CallJob` for each message."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, override

@@ -1,7 +1,5 @@
 """Runs a sync task of an async worker in a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -5,8 +5,6 @@ waiters. While it pauses, the worker reads only the keys that it *watches*: thos
 those under which a call was parked since. A key under a rate limit also has a timer: see `rate_races.py`.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What the middleware for traces knows of the running call, beyond its `CurrentMessage`."""
 
-from __future__ import annotations
-
 import time
 
 from qstore.tasks.running.call import current_call

@@ -1,7 +1,5 @@
 """Parks the calls of paused tasks, in a worker and in `tasks.drain`. `calls/pausing.py` wakes them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 

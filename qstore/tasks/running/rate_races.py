@@ -8,8 +8,6 @@ A wake-up that finds no call is no lost race, because the call's message can be 
 sees that a call has been woken or started without it. The reads that renew the timers show this at no further cost.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Collection, Sequence

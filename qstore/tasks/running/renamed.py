@@ -1,7 +1,5 @@
 """Keeps the order of a renamed task's calls, where the name of the task is their group."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from qstore.calls.dependencies import Dependencies

@@ -1,7 +1,5 @@
 """Spaces out the *scans* of a worker: the statements that read all waiting calls, and so take longer the more wait."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """The *sweep* of a worker: it repairs what a crash or another program has left, and deletes old rows."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from qstore.calls.dependencies import wake_lost

@@ -1,7 +1,5 @@
 """Frees the unique key of a call that starts, or postpones the call while a sender's transaction has locked the key."""
 
-from __future__ import annotations
-
 import math
 import time
 

@@ -8,8 +8,6 @@ A *scan* reads all calls that wait for one kind of event. While a scan is quick,
 and the polls then read only the calls that can have changed: see `candidates.py` and `limit_waking.py`.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence

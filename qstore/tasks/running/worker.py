@@ -1,7 +1,5 @@
 """Creates the worker of tasks: a `Worker` for each queue, whose handler calls the task of each message."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -10,8 +10,6 @@ A key contains a *scope*: the first queue of its `Tasks` at the time of the send
 first, so a sender that does not find its key also looks for it with each other queue as the scope.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """Refuses `after=` with the `Sent` of another open transaction. A worker cannot see that call, and would not wait."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from weakref import ref
 

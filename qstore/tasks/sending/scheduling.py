@@ -1,7 +1,5 @@
 """The methods of a task that create and change its schedules at run time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress

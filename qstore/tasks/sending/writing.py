@@ -6,8 +6,6 @@ The *origin* of a message is the running call that sends it. All dicts of stores
 send the calls of several.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Calls the function of a step or an undo, and commits its result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

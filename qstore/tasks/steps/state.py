@@ -1,7 +1,5 @@
 """`RunState`: how far a run has come, and whether it is interrupted."""
 
-from __future__ import annotations
-
 from typing import Never
 
 from qstore.errors import short_repr

@@ -1,7 +1,5 @@
 """Stores the error of a step as JSON, and builds it again for a replay. Nothing is imported, and no `__init__` runs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import suppress

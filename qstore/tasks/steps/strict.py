@@ -9,8 +9,6 @@ cleanup rarely does. The same holds for a step in an asyncio task of its own, as
 always show there whether the task's function is handling an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Set as AbstractSet

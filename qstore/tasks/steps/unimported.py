@@ -1,7 +1,5 @@
 """Tells a class whose module is only not imported yet from a class that has moved. This imports nothing."""
 
-from __future__ import annotations
-
 import re
 import sys
 from importlib.machinery import ModuleSpec, PathFinder

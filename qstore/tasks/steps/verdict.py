@@ -1,7 +1,5 @@
 """`Verdict`: what the steps of a run say about the error with which the run has ended."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NamedTuple
 

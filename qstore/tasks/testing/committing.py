@@ -1,7 +1,5 @@
 """Applies a worker's rules for real commits to a task in `tasks.drain` that has not chosen `atomic`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum, auto

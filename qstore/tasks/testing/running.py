@@ -1,7 +1,5 @@
 """Runs one call in the transaction of a test, as a worker would."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,

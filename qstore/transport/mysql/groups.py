@@ -4,8 +4,6 @@ A publisher locks the row of its group in `group_ids`. All other writes lock the
 So claims and acks do not wait for publishers.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Mapping, Sequence
 from secrets import randbits

@@ -6,8 +6,6 @@ The statements are `text()` clauses in `statements.py`. Times are epoch seconds 
 that has no messages keeps its row for a while, and so its position in the round robin of the groups.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `b
 `docs/sql.md` shows the main statements in full, as the database receives them.
 """
 
-from __future__ import annotations
-
 from qstore.backends.dialects import DIALECTS
 from qstore.backends.mysql.sql import LIST_OF_BYTES, LISTED_BYTES, by_bytes, by_id, for_update
 from qstore.backends.sql import MYSQL_NOW as NOW

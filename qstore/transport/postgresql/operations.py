@@ -9,8 +9,6 @@ A group that has no messages keeps its row for a while, and so its position in t
 `tidy.py` deletes the row.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress

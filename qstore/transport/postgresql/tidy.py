@@ -12,8 +12,6 @@ transactions, it runs after some acks. Workers choose these calls at random: if 
 workers would do it at the same time.
 """
 
-from __future__ import annotations
-
 import random
 
 from qstore.backends.database.transaction import Transaction

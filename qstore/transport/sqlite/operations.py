@@ -5,8 +5,6 @@ Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `b
 Times are epoch seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

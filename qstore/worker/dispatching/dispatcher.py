@@ -7,8 +7,6 @@ A *batch* is the list of messages that one thread handles in a row. A *poison me
 expiring. It runs alone: see `isolation.py`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

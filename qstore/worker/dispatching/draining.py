@@ -1,7 +1,5 @@
 """Decides when a `drain` has ended: each queue was empty after the last handler of any queue had ended."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

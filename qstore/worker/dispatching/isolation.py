@@ -3,8 +3,6 @@
 So its next crash does not turn other messages into dead letters.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from contextlib import suppress

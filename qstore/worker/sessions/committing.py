@@ -4,8 +4,6 @@ A commit that has written also renews the lease, so a worker that has lost the m
 stores a *mark* in the message, which keeps it from starting again. `commit_rules.py` has what `tasks.drain` shares.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """`python -m tests.concurrency.harness` runs rounds on one back end. The exit code is 1 if a check fails."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Versions of qstore with deliberate bugs, which the harness must detect."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple

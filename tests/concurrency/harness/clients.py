@@ -1,7 +1,5 @@
 """Clients that call random operations, with current, expired and stale leases and receipts."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

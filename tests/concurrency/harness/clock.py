@@ -1,7 +1,5 @@
 """The shared clock of all processes, and the times that it may have shown during a call."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

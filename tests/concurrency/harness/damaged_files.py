@@ -4,8 +4,6 @@ The data is lost. But each call must raise an error of qstore or return a correc
 the deleted file.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Puts the directory of a round on a small disk, or on one that can fail, for faults that need it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """At the end of a round, claims and receives all remaining messages, and reads all keys."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the calls that explain a violation."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

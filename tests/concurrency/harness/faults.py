@@ -1,7 +1,5 @@
 """The faults that the harness causes."""
 
-from __future__ import annotations
-
 import errno
 import signal
 import time

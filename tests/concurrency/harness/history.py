@@ -1,7 +1,5 @@
 """Records all calls of a process, with their times and results, in a file that survives a SIGKILL."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Points in an operation or a revision at which a process kills itself."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Resource limits and kill points of a process, which the supervisor sets in shared memory."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

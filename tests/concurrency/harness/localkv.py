@@ -4,8 +4,6 @@ For each key, there must be an order of the calls that explains all results. Eac
 orders are tried. Keys that are always put together are treated as one key.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from math import inf

@@ -1,7 +1,5 @@
 """Checks the history of a queue."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import pairwise

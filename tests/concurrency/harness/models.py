@@ -3,8 +3,6 @@
 `check` compares a recorded call with the state before it, and then changes the state as the call did.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any

@@ -3,8 +3,6 @@
 `check_after_kill` checks a store after a process was killed.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The back ends of the harness: where the stores are, and how a process opens them."""
 
-from __future__ import annotations
-
 import sqlite3
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """A round: creates stores, runs processes and faults, empties the stores, and checks all calls."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Checks that no message is lost, changed or made up."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from math import inf
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Random calls that run one after another, without faults. Each result is compared with the model of the store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from random import Random

@@ -1,7 +1,5 @@
 """Numbers in memory that several processes share."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from mmap import mmap

@@ -1,7 +1,5 @@
 """A shared library, `shim.c`, that lets file operations of a process fail. Needs Linux and a C compiler."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

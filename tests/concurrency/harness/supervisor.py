@@ -1,7 +1,5 @@
 """Starts, kills and replaces the processes of a round, and ends faults after a time."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Checks the history of a transport."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator

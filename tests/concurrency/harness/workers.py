@@ -1,7 +1,5 @@
 """Worker processes that call random operations and record each call."""
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import signal

@@ -1,7 +1,5 @@
 """qstore calls functions in the thread of an aiosqlite connection, and leaves the connection as it was."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """A write in the application's transaction takes few trips to aiosqlite's thread, and stays visible and atomic."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Migrations can be awaited on every kind of bind, and do not block the event loop. Case H18."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Programs that use an async store end in time, with the correct exit code and no unexpected output. Case H13."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

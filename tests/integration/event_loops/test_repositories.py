@@ -3,8 +3,6 @@
 `test_async_ends` covers H13, and `tests/concurrency/test_async_*` covers H14.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

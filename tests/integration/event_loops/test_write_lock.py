@@ -1,7 +1,5 @@
 """Async sessions of one SQLite engine wait for the write lock."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Sessions whose `binds` choose an engine for the application's base class also use it for the mounted stores."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path

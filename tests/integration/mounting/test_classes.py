@@ -1,7 +1,5 @@
 """The mounted classes next to the application's own classes: in queries, in joins, and with the same names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Commits that fail. Without a write-ahead log, a single reader can make a commit fail."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from shutil import copyfile

@@ -1,7 +1,5 @@
 """Mounting, upgrades and operations change nothing of the application. Case H11."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Whether an engine's event listeners see the statements of the stores depends only on who created the engine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from sqlalchemy import create_engine, event

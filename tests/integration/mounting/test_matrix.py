@@ -3,8 +3,6 @@
 The tests combine all transaction modes, operations and endings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An application uses the metadata on which it has mounted the stores: `create_all`, `drop_all` and emptied tables."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy import Engine, MetaData, delete, inspect, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column

@@ -1,7 +1,5 @@
 """An application empties, backs up and copies qstore's tables with the loops that it uses for its own."""
 
-from __future__ import annotations
-
 import warnings
 from collections import Counter
 from functools import partial

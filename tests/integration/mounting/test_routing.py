@@ -1,7 +1,5 @@
 """Sessions that read from a replica. An operation must read from the database to which it writes. Case D5."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Applications that move their tables to other schemas with SQLAlchemy's `schema_translate_map`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

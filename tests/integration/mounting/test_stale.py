@@ -1,7 +1,5 @@
 """Transactions with an expired lease or an old snapshot. Cases H12 and H24."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The tables that `mount` adds to an application's metadata, and the arguments that it refuses."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One repository for an engine and for the sessions of the application."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """qstore shares files with alienplatform, the program that defines localkv.v2."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

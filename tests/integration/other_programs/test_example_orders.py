@@ -1,7 +1,5 @@
 """The application in `examples/orders`, with a server and a worker as separate processes that are killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

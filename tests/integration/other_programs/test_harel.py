@@ -1,7 +1,5 @@
 """harel, the program that defines transport.v1: its workers run on qstore, and its transport shares a database."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Iterator

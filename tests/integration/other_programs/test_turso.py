@@ -3,8 +3,6 @@
 `tests/concurrency` shares files between processes.
 """
 
-from __future__ import annotations
-
 import platform
 import subprocess
 import sys

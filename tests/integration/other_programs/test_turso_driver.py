@@ -1,7 +1,5 @@
 """The driver for turso. It behaves like sqlite3, and its connections share one connection of turso."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import Iterator

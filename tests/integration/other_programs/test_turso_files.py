@@ -1,7 +1,5 @@
 """Files that are used alternately with turso and with SQLite."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

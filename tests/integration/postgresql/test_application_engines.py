@@ -3,8 +3,6 @@
 Cases H11, H12 and H14.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress

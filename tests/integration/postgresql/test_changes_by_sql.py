@@ -1,7 +1,5 @@
 """Rows of the transport on PostgreSQL that another program inserts or deletes, and groups without messages."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

@@ -1,7 +1,5 @@
 """How errors of PostgreSQL become errors of qstore: conflicts, full disks, missing tables and lost connections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Async stores on PostgreSQL in several event loops, and when they are closed."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

@@ -1,7 +1,5 @@
 """A PostgreSQL server whose disk is full. Case H40."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Calls on PostgreSQL that are cancelled while they wait for a lock, and forks. Cases H14 and H38."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Applications that run BEGIN themselves on PostgreSQL, where the driver would otherwise commit each statement."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Mounted stores on PostgreSQL: they share the application's transaction, and change nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Mounted stores on PostgreSQL in async sessions and connections, with psycopg and asyncpg."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Mounted stores on PostgreSQL: which engine a session uses, and that no engine of the application changes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Without `naming=`, a repository on the application's engine finds the tables that `open` created. Semantics 11."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

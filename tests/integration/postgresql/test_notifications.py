@@ -1,7 +1,5 @@
 """Which notifications publishers send on PostgreSQL, and when."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

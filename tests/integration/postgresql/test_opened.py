@@ -1,7 +1,5 @@
 """Stores that were opened by the URL of a PostgreSQL database. Their statements run on the driver's connections."""
 
-from __future__ import annotations
-
 import gc
 import signal
 import subprocess

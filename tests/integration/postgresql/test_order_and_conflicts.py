@@ -1,7 +1,5 @@
 """Order, clocks, parallel claims, conflicts, row counts and ids on PostgreSQL. Cases H28 to H34, and H37."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path

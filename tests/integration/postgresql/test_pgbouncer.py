@@ -1,7 +1,5 @@
 """All stores through PgBouncer in transaction pooling: `open(url, pooled=True)`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

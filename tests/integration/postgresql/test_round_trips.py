@@ -1,7 +1,5 @@
 """In a session of the application, each operation on PostgreSQL is a single statement, without a savepoint."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 Each call returns the correct result, or raises StoreBusy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """On PostgreSQL, deleting expired keys never disturbs the caller's transaction, or another one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """URLs of servers, with passwords and drivers, and databases with an unsupported encoding. Cases H23 and H34."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Unusual ids, keys and payloads on PostgreSQL, schemas, and invalid names. Cases H34 and H37."""
 
-from __future__ import annotations
-
 import random
 import string
 from collections.abc import Iterator

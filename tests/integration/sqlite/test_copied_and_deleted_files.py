@@ -1,7 +1,5 @@
 """Database files that are copied, in memory, deleted or replaced. Cases H07, H08 and H10."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """The locks, file descriptors, threads and connections of a process. Cases H07 and H09."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sqlite3

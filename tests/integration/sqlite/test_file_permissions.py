@@ -1,7 +1,5 @@
 """Permissions of new files, symbolic links, and paths that are not regular files."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The settings of files that qstore opens: small pages in new files, and early checkpoints."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

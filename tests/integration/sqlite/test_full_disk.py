@@ -1,7 +1,5 @@
 """A full disk, a page limit, and a limit on the size of files. Case H40."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """The implicit BEGIN of Python's driver, and rollbacks of the application. Case H02."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """In-memory databases on engines of applications. Case H08."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Operations that may write take SQLite's write lock first. Others never take it. Cases H01 and H03."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable

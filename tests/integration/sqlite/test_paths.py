@@ -1,7 +1,5 @@
 """Special characters in paths and URLs. Every function that accepts a path uses exactly this file. Case H23."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Read-only files and directories. Case H06."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Stores whose files are replaced in ways that are hard to notice. The store raises an error and writes nothing."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A write in a savepoint that has begun the transaction, with the default settings of Python's sqlite3 driver."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """With AUTOCOMMIT and `skip_autocommit_rollback`, SQLAlchemy does not roll back what qstore has begun on SQLite."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

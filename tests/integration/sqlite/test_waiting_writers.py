@@ -1,7 +1,5 @@
 """Writers on a SQLite engine of the application wait for the write lock, also if other writers are faster."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from pathlib import Path

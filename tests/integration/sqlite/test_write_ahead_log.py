@@ -1,7 +1,5 @@
 """SQLite's write-ahead log: how it is switched on, and that it does not grow without limit. Cases H04 and H05."""
 
-from __future__ import annotations
-
 import multiprocessing
 import sqlite3
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`write_session` takes the write lock first, so no other connection can write between its reads and writes."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The claim of the program that defines the transport."""
 
-from __future__ import annotations
-
 SEED_CLAIM = """
 SELECT m.seq, m.group_id, m.event
   FROM messages m JOIN groups g ON g.group_id = m.group_id

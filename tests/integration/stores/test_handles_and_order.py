@@ -1,7 +1,5 @@
 """What the queues guarantee about handles, order, and concurrent callers. Cases H24, H27, H28 and H32."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

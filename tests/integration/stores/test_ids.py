@@ -1,7 +1,5 @@
 """Integers have 64 bits, and ids are never reused. Case H33."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Workers and publishers that are killed. Case H25."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Named queues: in the metadata of an application, in a data directory, and on a server."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Reported faults that no other test covers."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import subprocess

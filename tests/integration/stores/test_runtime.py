@@ -1,7 +1,5 @@
 """Requirements on the environment, and global state that qstore must not change. Cases H15 and H18."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

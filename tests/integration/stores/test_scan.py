@@ -1,7 +1,5 @@
 """Prefixes, pages, and the instant at which a key expires. Cases H35 and H36."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Security: SQL injection, passwords in output, and code execution by stored data."""
 
-from __future__ import annotations
-
 import ast
 import logging
 import sqlite3

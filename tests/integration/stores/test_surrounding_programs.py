@@ -1,7 +1,5 @@
 """Semantics 30 to 32: signals, garbage collection, and sessions of the application."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """Text that some back ends refuse, and sizes in bytes. Cases H34 and H37."""
 
-from __future__ import annotations
-
 import json
 import random
 import sqlite3

@@ -3,8 +3,6 @@
 The stores, `written.json` and `results.json` are in the working directory.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import sys

@@ -1,7 +1,5 @@
 """An application that uses its stores in one way. The same code runs with each version of qstore."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import os

@@ -3,8 +3,6 @@
 It reads them only through the public API, so a later release may change their tables and keys with a migration.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import time

@@ -13,8 +13,6 @@ After a start or an upgrade, all rows are the same, messages are delivered in th
 nothing, and the tables, columns, indexes and triggers have the same names as in a new store.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """What a release writes to each store, and how the store must behave afterwards."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from qstore import Event

@@ -1,7 +1,5 @@
 """Applications with what 0.2.0 has added: tasks, named queues, the activity store and `localkv.v2`."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ Append `--bounded-caches` instead to add the bounded caches of 0.10.0 too, or `-
 steps of the strict workflows of 0.11.0.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """An application with what 0.6.0 has added: the pause of a schedule in code, and more facts about steps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.releases.stored.contents import expect

@@ -1,7 +1,5 @@
 """The ways in which an application can create and use its stores."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 STORES = ("transport", "localkv", "localqueue")

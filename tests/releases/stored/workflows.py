@@ -3,8 +3,6 @@
 Like `calls.py`, it reads them only through the public API.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

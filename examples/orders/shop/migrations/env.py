@@ -1,7 +1,5 @@
 """Alembic's environment for the shop's tables: `alembic revision --autogenerate`, `alembic check` and the rest."""
 
-from __future__ import annotations
-
 from alembic import context
 
 from shop.database import engine

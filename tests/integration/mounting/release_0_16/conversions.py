@@ -4,8 +4,6 @@ No database keeps the result of an expression for its next use in the same row. 
 document only once. SQLite and PostgreSQL 16 or later then read a value of the usual type from the unchecked text.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from sqlalchemy import BigInteger, BinaryExpression, Double, Text, cast, literal

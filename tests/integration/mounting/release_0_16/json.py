@@ -1,7 +1,5 @@
 """The type of stored JSON in a query. No stored text makes its comparisons and conversions fail."""
 
-from __future__ import annotations
-
 from datetime import date
 from decimal import Decimal
 from enum import Enum

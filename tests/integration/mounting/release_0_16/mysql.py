@@ -1,7 +1,5 @@
 """Parts of the SQL functions on MySQL and MariaDB. They contain no backslash, whose meaning depends on `sql_mode`."""
 
-from __future__ import annotations
-
 from qstore.formats.mysql import BY_BYTES
 
 _VALID_STRING = r'"(?:[^"\\]++|\\["\\/bfnrtu])*+"'

@@ -1,7 +1,5 @@
 """Stored bytes as text in a query."""
 
-from __future__ import annotations
-
 from sqlalchemy import Boolean, Text
 
 from qstore.orm.functions import define

@@ -1,7 +1,5 @@
 """The tables in which qstore remembers calls that wait or have ended."""
 
-from __future__ import annotations
-
 from alembic import op
 
 import qstore.alembic_operations  # noqa: F401  registers op.upgrade_qstore

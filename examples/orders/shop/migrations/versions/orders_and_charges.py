@@ -1,7 +1,5 @@
 """Orders, charges, balances and the stores of qstore."""
 
-from __future__ import annotations
-
 # mypy: disable-error-code="attr-defined"
 import sqlalchemy as sa
 from alembic import op
