@@ -40,47 +40,58 @@ extra_css:
 
 nav:
   - Overview: index.md
-  - Start:
-      - data-layer.md
-      - getting-started.md
-  - Guides:
+  - Essentials:
+      - "1. Tutorial: the data layer": data-layer.md
+      - "2. Models and repositories": models.md
+      - "3. Migrations": migrations.md
+      - "4. Notebooks": notebooks.md
+      - "5. Getting started with tasks": getting-started.md
+      - "6. Concepts": concepts.md
+      - "7. Define and send": tasks.md
+      - "8. Transactions and slow tasks": transactions.md
+      - "9. Retries": retries.md
+      - "10. Your application": application.md
+      - "11. Tests": testing.md
+      - "12. Workers": workers.md
+      - "13. Deploy changed code": deploying.md
+      - "14. Checklist for production": production.md
+      - "15. What is not guaranteed": not-guaranteed.md
+  - Features:
       - The data layer:
-          - models.md
           - queues.md
+          - handlers.md
           - keys.md
           - typed-cache.md
           - caches.md
           - topics.md
           - coming-from-redis.md
-          - migrations.md
-          - notebooks.md
-          - postgresql.md
-          - mysql.md
-          - sqlite.md
-          - windows.md
+          - tables.md
       - Tasks:
-          - tasks.md
-          - transactions.md
-          - retries.md
           - calls.md
           - limits.md
-          - workflows.md
-          - replay.md
           - schedules.md
           - model-changes.md
-          - testing.md
+          - workflows.md
+          - workflow-versions.md
+          - middleware.md
           - coming-from.md
       - Operations:
-          - workers.md
-          - deploying.md
-          - application.md
-          - middleware.md
           - dashboard.md
           - monitoring.md
+          - analysis.md
           - troubleshooting.md
-          - production.md
+      - Databases and systems:
+          - sqlite.md
+          - postgresql.md
+          - mysql.md
+          - windows.md
   - Reference:
-      - concepts.md
+      - Rules:
+          - transaction-rules.md
+          - failures.md
+          - replay.md
+          - resources.md
+          - drivers.md
       - API:
           - api.md
           - api/stores.md
@@ -95,15 +106,15 @@ nav:
           - api/errors.md
       - command-line.md
       - size-limits.md
-      - guarantees.md
+      - file-formats.md
+      - stored-calls.md
       - sql.md
       - benchmarks.md
       - upgrading.md
-      - file-formats.md
-      - stored-calls.md
   - Development:
       - architecture.md
       - contributing.md
+      - guarantees.md
 
 markdown_extensions:
   - pymdownx.highlight

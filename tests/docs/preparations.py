@@ -2,44 +2,9 @@
 
 import os
 from collections.abc import Callable
-from pathlib import Path
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository
 from tests.support import mysql, postgres
-from tests.support.programs import run
-
-ENVIRONMENT = """
-import os
-from alembic import context
-from sqlalchemy import create_engine
-from shop import Base
-
-if os.path.exists("jobs.py"):
-    import jobs
-
-with create_engine("sqlite:///shop.sqlite").connect() as connection:
-    context.configure(connection=connection, target_metadata=Base.metadata)
-    with context.begin_transaction():
-        context.run_migrations()
-"""
-
-FIRST_REVISION = """
-from alembic import op
-
-revision, down_revision = "orders", None
-
-def upgrade():
-    op.execute("CREATE TABLE orders (id INTEGER NOT NULL PRIMARY KEY, confirmed BOOLEAN NOT NULL)")
-"""
-
-
-def alembic_history():
-    """An application whose own revision has created its table, before it knows qstore."""
-    assert run("-m", "alembic", "init", "migrations").returncode == 0
-    Path("migrations/env.py").write_text(ENVIRONMENT, encoding="utf-8")
-    Path("migrations/versions/orders.py").write_text(FIRST_REVISION, encoding="utf-8")
-    Path("shop.py").write_text("import sqlalchemy.orm\nBase = sqlalchemy.orm.declarative_base()", encoding="utf-8")
-    assert run("-m", "alembic", "upgrade", "head").returncode == 0
 
 
 def secret_key():
@@ -66,7 +31,6 @@ def mysql_server():
 
 
 PREPARATIONS: dict[str, Callable[[], None]] = {
-    "README": alembic_history,
     "dashboard": secret_key,
     "middleware": server,
     "mysql": mysql_server,

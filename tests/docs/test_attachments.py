@@ -19,7 +19,7 @@ OTHER_DATABASES = {"sqlite": ("On a server", "On MySQL"), "postgresql": ("On MyS
 
 
 def table_rows():
-    section = text_of(DOCS / "production.md").split("## What qstore attaches")[1]
+    section = text_of(DOCS / "resources.md").split("## What qstore attaches")[1]
     return re.findall(r"^\| (.+) \| (.+) \| (.+) \|$", section, re.MULTILINE)[1:]
 
 

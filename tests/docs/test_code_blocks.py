@@ -78,6 +78,7 @@ QUICK = ("models", "queues")
 
 LIBRARIES = {
     "README": ["pandas"],
+    "analysis": ["pandas", "matplotlib", "altair", "duckdb", "xlsxwriter"],
     "application": ["fastapi", "flask_sqlalchemy"],
     "coming-from": ["celery", "fastapi", "httpx", "litestar"],
     "dashboard": ["fastapi", "flask", "litestar"],
@@ -85,7 +86,7 @@ LIBRARIES = {
     "file-formats": ["turso"],
     "keys": ["dogpile.cache", "flask_caching", "flask_limiter"],
     "monitoring": ["prometheus_client", "opentelemetry.trace", "sentry_sdk"],
-    "notebooks": ["pandas", "matplotlib", "altair", "duckdb", "xlsxwriter"],
+    "notebooks": ["pandas", "matplotlib"],
     "topics": ["socketio"],
 }
 """What the code of a page needs besides the extra `test`."""
@@ -120,7 +121,7 @@ def test_code_blocks_run_in_the_order_of_their_page(
 ) -> None:
     for library in LIBRARIES.get(page.stem, ()):
         pytest.importorskip(library, reason="the extra test-all contains it")
-    if page.stem == "notebooks" and shutil.which("sqlite3") is None:
+    if page.stem == "analysis" and shutil.which("sqlite3") is None:
         pytest.skip("the program sqlite3 is not on PATH")
     if page.stem in PREPARATIONS:
         PREPARATIONS[page.stem]()
@@ -153,8 +154,6 @@ def test_code_blocks_run_in_the_order_of_their_page(
         _check_worker_in_litestar(reader)
     elif page.stem == "README":
         assert _run_command("alembic check") == 0
-        with reader.SessionLocal() as session:
-            assert session.get_one(reader.Order, 17).confirmed
 
 
 def _check_requests() -> None:

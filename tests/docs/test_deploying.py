@@ -1,4 +1,4 @@
-"""The three versions of the workflow in docs/deploying.md, with old and new workers on one database."""
+"""The three versions of the workflow in docs/workflow-versions.md, with old and new workers on one database."""
 
 import sys
 from types import SimpleNamespace
@@ -28,7 +28,7 @@ class Shop:
 
     def deploy(self, file):
         """Load a file of the page with a `Tasks` of its own, as a new process would."""
-        [code] = [block.code for block in blocks_of(DOCS / "deploying.md") if block.title == file]
+        [code] = [block.code for block in blocks_of(DOCS / "workflow-versions.md") if block.title == file]
         metadata = MetaData()
         module = SimpleNamespace(tasks=Tasks(metadata), SessionLocal=sessionmaker(self.engine))
         metadata.create_all(self.engine)

@@ -1,4 +1,4 @@
-"""The `ipython` blocks of docs/notebooks.md run as cells."""
+"""The `ipython` blocks of docs/analysis.md run as cells."""
 
 import subprocess
 import sys
@@ -29,7 +29,7 @@ view = qstore.open_view("shop.sqlite")
 def test_jupysql_queries_an_sql_view(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if find_spec("sql") is None:
         pytest.skip("the extra test-all contains jupysql")
-    page = DOCS / "notebooks.md"
+    page = DOCS / "analysis.md"
     [shop] = [block for block in blocks_to_run(page) if block.title == "shop.py"]
     cells = [block.code for block in blocks_of(page) if block.language == "ipython"]
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""The examples for other tools in docs/notebooks.md work on each database, also with awkward calls."""
+"""The examples for other tools in docs/analysis.md work on each database, also with awkward calls."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,7 +20,7 @@ from tests.support.manual import DOCS, blocks_of, text_of
 
 pytestmark = pytest.mark.slow
 
-PAGE = DOCS / "notebooks.md"
+PAGE = DOCS / "analysis.md"
 
 
 @pytest.fixture

@@ -23,12 +23,33 @@ def test_lines_of_code_fit_on_the_page(page: Path) -> None:
     assert [line for line in lines if len(line) > WIDTH] == []
 
 
+def anchors_of(page: Path) -> set[str]:
+    headings = re.findall(r"(?m)^#+ (.*)", text_of(page))
+    return {"-".join(re.sub(r"[^\w\s-]", "", heading.lower()).split()) for heading in headings}
+
+
+@pytest.mark.parametrize("page", [README, ROOT / "CHANGELOG.md"], ids=lambda page: page.stem)
+def test_links_from_outside_the_site_lead_to_sections(page: Path) -> None:
+    """The build of the site checks the links of its own pages. It also generates the sections of the API."""
+    links = re.findall(r"\]\((docs/[\w-]+\.md)#([^)]+)\)", text_of(page))
+    assert links
+    assert [(target, anchor) for target, anchor in links if anchor not in anchors_of(ROOT / target)] == []
+
+
 def test_the_index_lists_each_page_and_the_readme_links_to_it() -> None:
     overview = DOCS / "index.md"
     assert "(docs/index.md)" in text_of(README)
     tables = text_of(overview) + text_of(DOCS / "api.md")  # the latter lists the pages of the API reference
     listed = {DOCS / link for link in re.findall(r"\]\(([^)#]*)", tables)}
     assert set(DOCS.rglob("*.md")) - listed == {DOCS / "index.md"}
+
+
+def test_the_essentials_are_numbered_and_take_an_hour_to_read() -> None:
+    in_index = re.findall(r"(?m)^(\d+)\. \[(.+)]\((.+)\)$", text_of(DOCS / "index.md"))
+    in_menu = re.findall(r'- "(\d+)\. (.+)": (.+)', text_of(ROOT / "mkdocs.yml"))
+    assert in_index == in_menu
+    words = sum(len(text_of(DOCS / page).split()) for _, _, page in in_index)
+    assert 0 < words <= 15_000
 
 
 def test_a_page_shows_each_picture() -> None:

@@ -1,4 +1,4 @@
-"""The recipe in docs/migrations.md that removes qstore from an application without Alembic."""
+"""The recipe in docs/tables.md that removes qstore from an application without Alembic."""
 
 import pytest
 from sqlalchemy import Column, Integer, MetaData, Table, inspect
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("dialect", ["sqlite", POSTGRESQL, MYSQL])
 def test_the_recipe_leaves_only_the_tables_of_the_application_after_create_all(dialect, tmp_path):
-    [recipe] = [block.code for block in blocks_of(DOCS / "migrations.md") if "migrate.downgrade" in block.code]
+    [recipe] = [block.code for block in blocks_of(DOCS / "tables.md") if "migrate.downgrade" in block.code]
     metadata = MetaData()
     Table("orders", metadata, Column("id", Integer, primary_key=True))
     tasks = qstore.Tasks(metadata, ordered_queues=["accounts"])

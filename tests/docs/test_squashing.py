@@ -1,4 +1,4 @@
-"""The recipe in docs/migrations.md that squashes an application's Alembic history."""
+"""The recipe in docs/tables.md that squashes an application's Alembic history."""
 
 import pytest
 

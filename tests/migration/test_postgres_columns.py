@@ -129,7 +129,7 @@ def test_the_statements_in_the_manual_correct_the_columns(url, engine, stores):
         change, _ = WRONG[name]
         alter(url, name, change)
     assert migrate.check(engine, naming=stores.naming)
-    [block] = [block for block in blocks_of(ROOT / "docs/migrations.md") if 'COLLATE "C"' in block.code]
+    [block] = [block for block in blocks_of(ROOT / "docs/tables.md") if 'COLLATE "C"' in block.code]
 
     execute(url, block.code)
 

@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from pathlib import Path
 
 __all__ = [
@@ -59,30 +60,32 @@ def blocks_of(page: Path) -> list[Block]:
 TUTORIAL = DOCS / "getting-started.md"
 
 CONTINUES = {
-    *("application", "calls", "coming-from", "dashboard", "limits", "middleware", "migrations", "model-changes"),
-    *("postgresql", "retries", "schedules", "sqlite", "tasks", "testing", "transactions", "workers"),
-    *("deploying", "mysql", "workflows"),
+    *("application", "calls", "coming-from", "dashboard", "deploying", "handlers", "limits", "middleware"),
+    *("model-changes", "mysql", "postgresql", "retries", "schedules", "sqlite", "tables", "tasks", "testing"),
+    *("transactions", "workers", "workflow-versions", "workflows"),
 }
 """Pages that use the names of the tutorial's `shop.py`, with an empty database."""
 
-AFTER_THE_TUTORIAL = {"monitoring", "notebooks", "troubleshooting"}
+AFTER_THE_TUTORIAL = {"analysis", "monitoring", "troubleshooting"}
 """Pages that also use the calls which the tutorial has sent."""
 
-CONTINUES_THE_DATA_LAYER = {"coming-from-redis", "keys", "models", "queues", "typed-cache"}
+CONTINUES_THE_DATA_LAYER = {"coming-from-redis", "keys", "models", "notebooks", "queues", "typed-cache"}
 """Pages that import the `database.py` of the tutorial for the data layer, with empty tables."""
 
 
 def blocks_to_run(page: Path) -> list[Block]:
     """Return the blocks of a page, after the blocks of the tutorial on which the page builds."""
+    data_layer = blocks_of(DOCS / "data-layer.md")
+    if page.stem == "migrations":
+        set_up = takewhile(lambda block: block.title or block.language == "sh", data_layer)
+        return [*set_up, *blocks_of(page)]
     if page.stem in CONTINUES_THE_DATA_LAYER:
-        [database] = [block for block in blocks_of(DOCS / "data-layer.md") if block.title == "database.py"]
+        [database] = [block for block in data_layer if block.title == "database.py"]
         create_tables = "import database\ndatabase.Base.metadata.create_all(database.engine)\n"
         return [database, replace(database, title=None, code=create_tables), *blocks_of(page)]
     if page.stem not in CONTINUES | AFTER_THE_TUTORIAL:
         return blocks_of(page)
     shop, *later = (block for block in blocks_of(TUTORIAL) if block.language == "python")
-    if page.stem == "migrations":  # there, Alembic creates the tables
-        shop = replace(shop, code=shop.code.replace("Base.metadata.create_all(engine)", ""))
     imports = shop.code.partition("\nclass ")[0]
     names = "from shop import Base, Order, SessionLocal, confirm, engine, tasks, worker\n"
     earlier = [shop, replace(shop, title=None, code=imports + names)]

@@ -1,4 +1,4 @@
-"""Each row of the table of errors in docs/retries.md says what a worker does. The expected cells come from the page."""
+"""Each row of the table of errors in docs/failures.md says what a worker does. The cells come from the page."""
 
 import sqlite3
 import threading
@@ -30,7 +30,7 @@ class Listed(Exception):
 
 def table():
     """Return the cells of each row by the names of their columns, and the rows by their first cells."""
-    section = text_of(DOCS / "retries.md").partition("## What happens after an error")[2].partition("\n#")[0]
+    section = text_of(DOCS / "failures.md").partition("\n#")[0]
     lines = [line for line in section.splitlines() if line.startswith("| ")]
     header, *rows = [line.strip("| ").split(" | ") for line in lines]
     return {row[0]: dict(zip(header, row, strict=True)) for row in rows}
