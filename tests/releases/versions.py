@@ -28,6 +28,7 @@ RELEASES = [
     "1671f5e2",  # 0.13.0
     "299be6ba",  # 0.14.0
     "5675a790",  # 0.15.0
+    "f1658daf",  # 0.16.0
 ]
 """The commit of each release. The tests of stored data run for each of them."""
 
