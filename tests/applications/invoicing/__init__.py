@@ -1,0 +1,1 @@
+"""A Flask application whose jobs were written for Celery, and have kept their commits."""
