@@ -671,6 +671,21 @@ def test_a_handler_cannot_commit_a_write(app, caught):
     assert app.calls == ([] if caught is Exception else ["went on"])
 
 
+def test_a_task_that_catches_the_error_of_its_commit_is_told_to_roll_back(app):
+    @app.tasks.task(max_attempts=1)
+    def add_twice(session: Session) -> None:
+        session.execute(insert(Note).values(id=1, text="first"))
+        session.add(Note(id=1, text="second"))
+        with suppress(SQLAlchemyError):
+            session.commit()
+
+    add_twice.send(app.engine)
+    app.drain()
+    [reason] = app.reasons()
+    assert "must call session.rollback()" in reason
+    assert app.notes() == []
+
+
 def test_an_outage_makes_the_call_dead(app):
     assert state_after_worker(app, define(app, then=lambda session: fail(session.connection(), "read-only"))) == "dead"
     assert app.notes() == ["mailed"]
