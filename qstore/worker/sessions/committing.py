@@ -21,8 +21,8 @@ from qstore.worker.commit_rules import NO_MARK, CommitRefused, CommitRules, Tran
 from qstore.worker.outcomes import LeaseLost
 from qstore.worker.sessions.atomic import AtomicSession
 from qstore.worker.sessions.kept_locks import KeptLocks
-from qstore.worker.sessions.ordinary import OrdinarySession
 from qstore.worker.sessions.roots import RealCommit, TakenConnection
+from qstore.worker.sessions.second import SecondSession
 
 
 class CommittingSession(AtomicSession):
@@ -40,7 +40,8 @@ class CommittingSession(AtomicSession):
     """The writes of the current transaction in the other databases of `binds=`."""
     _has_closed_elsewhere = False
     """Whether `close()` has committed such a write. The handler's next commit then counts as that of a write."""
-    _second_sessions: tuple[OrdinarySession, ...] = ()
+    _has_stored_mark = False
+    _second_sessions: set[SecondSession] | None = None
     _first_write: FirstWrite | None = None
     _reads: tuple[PlainReads, ...] = ()
     """After a committed write: the statements of the open roots on a server."""
@@ -63,9 +64,10 @@ class CommittingSession(AtomicSession):
         if mark is None:
             return False
         gaps = self._write_lock.gaps
-        tracked = OrdinarySession(second, self._engine, self._delivery, self._lease, gaps, locks_first=False)
+        if self._second_sessions is None:
+            self._second_sessions = set()
+        tracked = SecondSession(second, self._engine, self._delivery, self._lease, gaps, self._second_sessions)
         tracked.check_commit = mark
-        self._second_sessions += (tracked,)
         return True
 
     def _before_commit(self) -> None:
@@ -93,9 +95,13 @@ class CommittingSession(AtomicSession):
             taken = self._checked_connection()
             state = examined.get(taken.connection)
             self._renew_and_mark(rules, taken.connection, state and state.settings)
-            self._commit_first(taken, self._delivery.note_commit)
+            self._commit_first(taken, self._note_stored_write)
         elif self._connections:
             self._commit_first(self._checked_connection(), lambda: None)
+
+    def _note_stored_write(self) -> None:
+        self._has_stored_mark = True
+        self._delivery.note_commit()
 
     def _has_written_elsewhere(self) -> bool:
         return self._has_closed_elsewhere or any(writes.exist() for writes in self._elsewhere)
@@ -103,7 +109,7 @@ class CommittingSession(AtomicSession):
     def _renew_and_mark(self, rules: CommitRules, connection: Connection, settings: TransactionSettings | None) -> None:
         delivery = self._delivery
         mark = None
-        if not delivery.has_committed:
+        if not self._has_stored_mark:
             mark = delivery.job.commit_mark() or rules.refuse(NO_MARK)
         if delivery.is_abandoned:
             raise LeaseLost(delivery)
@@ -215,9 +221,8 @@ class CommittingSession(AtomicSession):
     @override
     def detach(self) -> None:
         super().detach()
-        for second in self._second_sessions:
+        for second in list(self._second_sessions or ()):
             second.detach()
-        self._second_sessions = ()
         if self._first_write is not None:
             self._first_write.end()
         if self._rules is not None:
