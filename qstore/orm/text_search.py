@@ -43,7 +43,7 @@ def with_search(comparison: Sql, text: str) -> Sql:
 @compiles(_Equals)
 def _compile(element: Any, compiler: SQLCompiler, **options: Any) -> str:
     comparison: str = compiler.visit_binary(element, **options)  # type: ignore[no-untyped-call]
-    source = source_of(element.left.json)
+    source = source_of(getattr(element.left, "json", None))  # a union replaces the field with its own column
     if source is None or not _requires(current_where(compiler, options), element):
         return comparison
     search = compiler.process(_may_contain(source, element.right), **options)

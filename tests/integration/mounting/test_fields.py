@@ -258,6 +258,13 @@ def test_a_condition_of_where_can_also_stand_in_a_grouped_query(connection):
     assert connection.execute(query).all() == [(True, 1)]
 
 
+def test_a_union_can_be_filtered_by_its_field(connection):
+    store(connection, '{"kind": "a"}', '{"kind": "b"}')
+    kind = Message.payload["kind"].as_string()
+    with Session(connection) as session:
+        assert session.query(kind).union(session.query(kind)).filter(kind == "a").all() == [("a",)]
+
+
 def test_a_search_finds_a_call_by_an_argument(connection):
     mail.send_many(connection, [{"to": "ada"}, {"to": "bob"}, {"to": 'a"b'}])
     with Session(connection) as session:
