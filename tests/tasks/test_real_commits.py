@@ -1,8 +1,9 @@
 """Unless a task has chosen `atomic`, its `commit()` commits, and a call that has committed a write is not retried."""
 
+import sqlite3
 import sys
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from itertools import count
 
 import pytest
@@ -774,6 +775,47 @@ def test_a_read_after_a_committed_write_leaves_the_write_lock_to_others(app, mod
     assert app.reasons() == [f"OSError: refused. {COMMITS_STORED}"]
     assert app.notes() == ["mailed", "of a request"]
     assert app.calls == ["run"]
+
+
+@only_sqlite
+def test_a_loop_over_a_cursor_can_write_although_others_have_written(app):
+    with app.engine.connect() as connection:
+        connection.exec_driver_sql("PRAGMA journal_mode = WAL")
+    with app.sessions.begin() as session:
+        session.add_all([Note(text="first"), Note(text="second")])
+    record = app.recorder(queue="reports")
+
+    def send_for_each_note(session):
+        for note in session.scalars(text("SELECT text FROM notes ORDER BY id")):
+            if note == "first":
+                with app.sessions.begin() as other:
+                    other.add(Note(text="of a request"))
+            record.send(session, note)
+
+    assert state_after_worker(app, define(app, then=send_for_each_note)) == "succeeded"
+    assert app.calls == ["run", "first", "second", "mailed"]
+
+
+@only_sqlite
+def test_a_streamed_read_after_a_committed_write_takes_the_write_lock(app):
+    def stream(session):
+        session.scalars(select(Note).execution_options(yield_per=1))
+        with closing(sqlite3.connect(app.engine.url.database, timeout=0)) as other:
+            other.execute("BEGIN IMMEDIATE")
+
+    assert state_after_worker(app, define(app, then=stream)) == "dead"
+    assert "database is locked" in app.reasons()[0]
+
+
+@only_sqlite
+@pytest.mark.parametrize(("work", "state"), [(commit_of_read, "succeeded"), (commit, "dead")])
+def test_only_a_write_counts_in_a_database_that_qstore_does_not_know(app, work, state, tmp_path):
+    other = create_engine(f"sqlite:///{tmp_path}/other.sqlite")
+    Note.metadata.create_all(other)
+    other.dialect.name = "mssql"
+    app.sessions = sessionmaker(app.engine, binds={Note: other})
+    assert state_after_worker(app, define(app, work)) == state
+    other.dispose()
 
 
 @only_sqlite
