@@ -1,7 +1,8 @@
 """One application with each task queue of the section `tasks`.
 
 It has two tasks. `nothing` does nothing, and `row` adds an ORM row. Each appends the time at which it ran to a file.
-For the section `limits`, qstore and pgqueuer also have `limited`, which is `row` under a concurrency limit.
+The `row` of a peer ends with a commit, and qstore has `committing` for that. For the section `limits`, qstore and
+pgqueuer also have `limited`, which is `row` under a concurrency limit.
 """
 
 import asyncio
@@ -34,6 +35,8 @@ class Application:
     """A sync application. The sender and the worker each create one, with the same arguments."""
 
     concurrency = CONCURRENCY
+    committing_task = "row"
+    """The name of the task that adds a row, and commits it."""
 
     def __init__(self, url: URL, directory: Path) -> None:
         self.url, self.directory = url, directory
@@ -111,7 +114,9 @@ def _send(task: Any, session: Any, calls: int) -> Any:
 
 
 class Qstore(Application):
-    """`Tasks` with its defaults. The row commits with the ack."""
+    """`Tasks` with its defaults. The row of `row` commits with the ack."""
+
+    committing_task = "committing"
 
     def __init__(self, url: URL, directory: Path) -> None:
         super().__init__(url, directory)
@@ -123,9 +128,15 @@ class Qstore(Application):
             session.add(Row(number=1))
             self.note_call()
 
+        def committing(session: Session) -> None:
+            session.add(Row(number=1))
+            session.commit()
+            self.note_call()
+
         self._metadata = MetaData()
         self._tasks = qstore.Tasks(self._metadata)
         self._by_name = {"nothing": self._tasks.task(nothing), "row": self._tasks.task(row)}
+        self._by_name["committing"] = self._tasks.task(committing)
         self._by_name["limited"] = self._tasks.task(row, name="limited", limit=qstore.Limit(at_once=AT_ONCE))
 
     def install(self) -> None:
@@ -141,6 +152,8 @@ class Qstore(Application):
 class AsyncQstore(AsyncApplication):
     """The same with async tasks."""
 
+    committing_task = "committing"
+
     def __init__(self, url: URL, directory: Path) -> None:
         super().__init__(url, directory)
 
@@ -151,9 +164,15 @@ class AsyncQstore(AsyncApplication):
             session.add(Row(number=1))
             self.note_call()
 
+        async def committing(session: AsyncSession) -> None:
+            session.add(Row(number=1))
+            await session.commit()
+            self.note_call()
+
         self._metadata = MetaData()
         self._tasks = qstore.Tasks(self._metadata)
         self._by_name = {"nothing": self._tasks.task(nothing), "row": self._tasks.task(row)}
+        self._by_name["committing"] = self._tasks.task(committing)
 
     def install(self) -> None:
         self._metadata.create_all(self.engine)

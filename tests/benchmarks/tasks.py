@@ -29,8 +29,9 @@ CONTENDERS: Contenders = {
 CPU = "empty task, CPU"
 STATEMENTS = "statements"
 ROW = "task with a row"
+COMMIT = "with `commit()`"
 SEND = "send"
-UNITS = {CPU: (1, " µs"), STATEMENTS: (1, ""), ROW: (1, " µs"), SEND: (1, " µs")}
+UNITS = {CPU: (1, " µs"), STATEMENTS: (1, ""), ROW: (1, " µs"), COMMIT: (1, " µs"), SEND: (1, " µs")}
 """The columns of the table in docs/benchmarks.md, with the divisor and the unit of their figures."""
 
 LIMITS = {
@@ -58,14 +59,20 @@ def _race(applications: dict[str, Application], scale: Scale) -> Results:
             results[CPU][name].append(cpu)
             if application.engine.name == "postgresql":
                 results[STATEMENTS][name].append(statements)
-            before = racing.rows(application)
-            calls = scale.of(300, 100)
-            _cpu, _statements, elapsed = _backlog(application, "row", calls)
-            results[ROW][name].append(elapsed)
-            if (added := racing.rows(application) - before) != calls:
-                raise RuntimeError(f"the tasks of {name} added {added} rows, expected {calls}")
+            results[ROW][name].append(_adding_rows(application, "row", scale.of(300, 100)))
+            results[COMMIT][name].append(_adding_rows(application, application.committing_task, scale.of(300, 100)))
     results[SEND] = _sends(applications, scale)  # last, because no worker takes these calls
     return results
+
+
+def _adding_rows(application: Application, task: str, calls: int) -> float:
+    """Run a backlog of tasks that each add a row. Returns the elapsed time for each call."""
+    before = racing.rows(application)
+    _cpu, _statements, elapsed = _backlog(application, task, calls)
+    added = racing.rows(application) - before
+    if added != calls:
+        raise RuntimeError(f"the tasks of {type(application).__name__} added {added} rows, expected {calls}")
+    return elapsed
 
 
 def _backlog(application: Application, task: str, calls: int) -> tuple[float, float, float]:
@@ -104,7 +111,7 @@ def _compared(database: str, results: Results) -> Iterator[Line]:
     for name, rounds in results[STATEMENTS].items():
         limit = MOST_STATEMENTS if name in (SYNC, ASYNC) else None
         yield plain(f"{database}, empty task, {name}", median(rounds), "statements", limit)
-    for column in (CPU, ROW, SEND):
+    for column in (CPU, ROW, COMMIT, SEND):
         for ours in (SYNC, ASYNC):
             for peer in (name for name in results[column] if name not in (SYNC, ASYNC)):
                 limit = LIMITS.get((database, column, ours, peer))
