@@ -207,8 +207,7 @@ SERVERS = [POSTGRESQL, MYSQL]
 ERRORS = {
     "an exception that `retry_on` lists": (raising(Listed), SQLITE),
     "any other exception": (raising(KeyError), SQLITE),
-    "an exception [after a commit]": (fail_after_commit, [*SQLITE, *SERVERS]),
-    "an exception after a commit, with `atomic=True`": (fail_after_commit, SQLITE),
+    "any failure": (fail_after_commit, [*SQLITE, *SERVERS]),
     "`Reject`": (raising(qstore.Reject), SQLITE),
     "`Retry`": (raising(qstore.Retry), SQLITE),
     "`Retry(count=False)`": (raising(qstore.Retry, count=False), SQLITE),
@@ -233,8 +232,7 @@ ERRORS = {
 """For the beginning of each row: how a run meets that error, and on which databases."""
 
 OPTIONS: dict[str, dict[str, object]] = {
-    "an exception [after a commit]": {},
-    "an exception after a commit, with `atomic=True`": {"atomic": True},
+    "any failure": {},
     "a shutdown whose grace period ends, with `max_attempts=1`": {"atomic": False, "max_attempts": 1},
 }
 """The options of the task, for the rows that name them."""

@@ -66,7 +66,7 @@ def test_on_postgresql(driver):
     "driver", ["pymysql", *map(exhaustive, ["asyncmy", "aiomysql", "mysqldb", "mariadbconnector"])]
 )
 def test_on_mysql(driver):
-    table = "CREATE TEMPORARY TABLE grants (token varchar(50) UNIQUE, number int, day date)"
+    table = "CREATE TEMPORARY TABLE grants (token varchar(50) DEFAULT '' PRIMARY KEY, number int, day date)"
     refused_rows = [
         f"(token) VALUES ({SECRET_IN_SQL}), ({SECRET_IN_SQL})",
         f"(number) VALUES ({SECRET_IN_SQL})",
