@@ -145,9 +145,16 @@ def test_rollback_undoes_operation_in_released_savepoint(host: Host, clock: Manu
     assert host.orders() == []
 
 
-def test_operation_shares_the_fate_of_a_row_that_begins_the_transaction_in_a_savepoint(host: Host, monkeypatch) -> None:
+@pytest.fixture
+def bare_process(monkeypatch):
+    """Forget the tasks, topics and mounts of other tests, with which the end of a savepoint does not commit."""
+    monkeypatch.setattr(commit_writes, "_expects_writes", False)
+    monkeypatch.setattr("qstore.backends.savepoints._mounted_tables", set())
+
+
+@pytest.mark.usefixtures("bare_process")
+def test_operation_shares_the_fate_of_a_row_that_begins_the_transaction_in_a_savepoint(host: Host) -> None:
     """With SQLAlchemy's defaults, the driver commits both at the end of the savepoint."""
-    monkeypatch.setattr("qstore.backends.commit_writes._expects_writes", False)  # the tasks of other tests set it
     with host.nested():
         host.order("nested")
         host.joined("localkv").put("k", b"1")
@@ -157,10 +164,8 @@ def test_operation_shares_the_fate_of_a_row_that_begins_the_transaction_in_a_sav
     assert (host.orders(), value) == ((["nested"], b"1") if host.kind == PLAIN else ([], None))
 
 
-def test_the_trap_is_real_releasing_a_savepoint_commits_with_sqlalchemys_defaults(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(commit_writes, "_expects_writes", False)  # as in a process without a task or topic
+@pytest.mark.usefixtures("bare_process")
+def test_the_trap_is_real_releasing_a_savepoint_commits_with_sqlalchemys_defaults(host: Host) -> None:
     host.look()
     with host.nested():
         host.order("nested")

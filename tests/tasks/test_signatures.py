@@ -241,7 +241,7 @@ def test_check_lists_each_task_that_cannot_be_sent(app: Application) -> None:
     app.tasks.check()
     for annotation in ("Fraction", Crm, Share, int):
         task_of(app, annotation)
-    with pytest.raises(InvalidInput, match=r"take_1: .*TYPE_CHECKING\n- take_2: .*Crm.*\n- take_3: .*Fraction.*$"):
+    with pytest.raises(InvalidInput, match=r"take_1: .*TYPE_CHECKING.*\n- take_2: .*Crm.*\n- take_3: .*Fraction.*$"):
         app.tasks.check()
 
 

@@ -52,6 +52,7 @@ def assert_hidden(error):
 @pytest.mark.postgresql
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg", "pg8000"])
 def test_on_postgresql(driver):
+    pytest.importorskip(driver, reason="the extra test-all contains it")
     url = postgres.server().set(drivername=f"postgresql+{driver}")
     if driver == "pg8000" and "host" in url.query:
         url = url.set(query={"unix_sock": f"{url.query['host']}/.s.PGSQL.{url.port or 5432}"})

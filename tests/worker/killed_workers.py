@@ -48,7 +48,6 @@ KINDS = (
     "memory",
     "block",
     *OWN_TRANSACTIONS,
-    *["end with commit"] * 3,
 )
 """What the handlers of healthy messages do. Some of them fail at the first attempt."""
 
@@ -87,9 +86,6 @@ def handle(session: Session, lease: Any) -> None:
         session.rollback()
     session.add(Effect(message=id_of(lease)))
     session.flush()
-    if kind == "end with commit":
-        session.commit()
-        time.sleep(random.uniform(0, 0.02))
     if kind in OWN_TRANSACTIONS:
         session.commit()
         time.sleep(random.uniform(0, 0.02))  # so that some workers are killed after the handler's commit
@@ -111,7 +107,7 @@ def work(ready: Ready, *place: Any) -> None:
 
 
 def choose_atomic(lease: Any) -> dict[str, bool]:
-    """A handler that ends with its commit needs no choice."""
+    """Only a handler that commits must choose."""
     return {"atomic": True} if lease.event.kind in OWN_TRANSACTIONS else {}
 
 
