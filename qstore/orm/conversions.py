@@ -18,7 +18,7 @@ from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import NullType
 
-from qstore.compat.sqlalchemy.compilers import Inline
+from qstore.compat.sqlalchemy.elements import Inline
 from qstore.orm import mysql, text_search
 from qstore.orm.documents import NUMBER, in_form, since_16
 from qstore.orm.functions import Function, Sql, define

@@ -8,7 +8,7 @@ from sqlalchemy.exc import CompileError
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
 
-from qstore.compat.sqlalchemy.compilers import Inline
+from qstore.compat.sqlalchemy.elements import Inline
 from qstore.formats.naming import MYSQL
 
 type Key = str | int

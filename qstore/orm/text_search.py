@@ -12,7 +12,7 @@ from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql import operators
 from sqlalchemy.sql.compiler import SQLCompiler
 
-from qstore.compat.sqlalchemy.compilers import current_where
+from qstore.compat.sqlalchemy.elements import current_where
 from qstore.orm.documents import source_of
 from qstore.orm.functions import Sql, define
 

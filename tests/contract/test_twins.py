@@ -106,7 +106,9 @@ def test_each_migration_function_with_a_bind_has_an_async_version() -> None:
 @pytest.mark.parametrize("name", [name for name in BOUND if not name.endswith("_async")])
 def test_an_async_migration_function_has_the_same_arguments_and_return_type(name: str) -> None:
     sync, twin = _migrate_function(name), _migrate_function(f"{name}_async")
-    assert _signature(sync, (r"\bBind\b", "AsyncBind | Engine")) == _signature(twin)
+    bind, *others = inspect.signature(sync).parameters.values()
+    expected = inspect.signature(sync).replace(parameters=[bind.replace(annotation="AsyncBind | Engine"), *others])
+    assert inspect.signature(twin) == expected
     assert inspect.iscoroutinefunction(twin)
     assert sync.__doc__
     assert f"`{name}`" in twin.__doc__

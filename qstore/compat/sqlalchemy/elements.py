@@ -1,4 +1,4 @@
-"""What a custom SQL element needs from the compiler and its cache."""
+"""What custom SQL elements and types need: the compiler's state, the cache key, and the variants of a type."""
 
 from collections.abc import Hashable, Mapping
 from typing import Any
@@ -6,6 +6,7 @@ from typing import Any
 from sqlalchemy import ColumnElement
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.visitors import InternalTraversal
+from sqlalchemy.types import TypeEngine
 
 
 class Inline[T: Hashable](ColumnElement[Any]):
@@ -28,3 +29,16 @@ def current_where(compiler: SQLCompiler, options: Mapping[str, Any]) -> ColumnEl
     if not compiler.stack or "from_linter" not in options:
         return None
     return getattr(compiler.stack[-1]["selectable"], "whereclause", None)
+
+
+def variants_of(column_type: TypeEngine[Any]) -> Mapping[str, TypeEngine[Any]]:
+    """Return the variants of a type by the names of their dialects.
+
+    No public attribute lists them, and `dialect_impl` returns only the type for one given dialect.
+    """
+    return column_type._variant_mapping
+
+
+def set_variants(column_type: Any, variants: Mapping[str, TypeEngine[Any]]) -> None:
+    """Replace the mapping that `variants_of` has returned. `with_variant` cannot add an unlisted variant."""
+    column_type._variant_mapping = variants
