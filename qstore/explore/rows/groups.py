@@ -9,12 +9,13 @@ from qstore.queues.states import IS_STUCK
 
 # For each group: its messages with a lease, its row, and its oldest message with the count. A join by group would need
 # an index that the files of other programs do not have. On MySQL, a scan that reads `locked_by` takes twice as long.
+# A long expression needs a name in each part, or MySQL cannot restore the dump of a stored view.
 _PARTS = f"""SELECT group_id, seq, locked_by, lock_expiry, {STORED} AS state,
     0 AS messages, NULL AS priority, NULL AS last_claimed_at FROM {{messages}}
     WHERE seq IN (SELECT seq FROM {{messages}} WHERE lock_expiry >= :now)
   UNION ALL SELECT group_id, NULL, NULL, NULL, NULL, 0, priority, last_claimed_at FROM {{groups}}
   UNION ALL SELECT group_id, oldest, NULL, NULL,
-    (SELECT 'stuck' FROM {{messages}} AS o WHERE o.seq = c.oldest AND {IS_STUCK}), messages, NULL, NULL
+    (SELECT 'stuck' FROM {{messages}} AS o WHERE o.seq = c.oldest AND {IS_STUCK}) AS state, messages, NULL, NULL
     FROM (SELECT group_id, min(seq) AS oldest, count(*) AS messages FROM {{messages}} GROUP BY group_id) AS c"""
 
 _SUMS = f"""SELECT group_id, max(priority) AS priority, max(last_claimed_at) AS last_claimed_at,
