@@ -10,6 +10,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import scoped_session, sessionmaker
 
 from tests.support.application import Note, Own, notes_in, only_sqlite
+from tests.support.marks import POSTGRESQL
 from tests.support.workflows import state_of
 
 scope = ContextVar("scope", default="main")
@@ -75,8 +76,8 @@ def test_a_later_commit_of_the_main_session_still_marks_the_call(app, archive):
     assert app.calls == [True]
 
 
-def test_a_commit_is_no_conflict_for_the_snapshot_of_the_main_session(on_server):
-    app = on_server
+@pytest.mark.parametrize("app", [POSTGRESQL], indirect=True)
+def test_a_commit_is_no_conflict_for_the_snapshot_of_the_main_session(app):
     engine = app.engine.execution_options(isolation_level="REPEATABLE READ")
     scoped = scoped_session(sessionmaker(engine), scope.get)
 
@@ -90,6 +91,7 @@ def test_a_commit_is_no_conflict_for_the_snapshot_of_the_main_session(on_server)
     assert sorted(app.notes()) == ["main", "second"]
 
 
+@pytest.mark.parametrize("app", ["sqlite", POSTGRESQL], indirect=True)
 def test_a_second_session_can_use_autocommit(app):
     scoped = scoped_session(app.sessions, scope.get)
 
