@@ -13,8 +13,8 @@ def commands_of(page: Path) -> list[str]:
     return [line for block in blocks_of(page) if block.language == "sh" for line in block.code.splitlines()]
 
 
-def test_ci_runs_the_commands_that_install_qstore() -> None:
-    installing = [command for command in commands_of(README) if "pip install" in command]
+def test_ci_runs_the_commands_that_install_a_clone() -> None:
+    installing = [command for command in commands_of(README) if ".venv/bin/pip install" in command]
     assert [command.rpartition("/")[2] for command in installing] == ["qstore demo", "python -m pytest -n auto"]
     ci = [line.strip().removesuffix(" || failed=1") for line in text_of(ROOT / ".ci" / "run").splitlines()]
     assert [command for command in installing if command not in ci] == []
