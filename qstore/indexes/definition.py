@@ -115,7 +115,8 @@ def is_of_application(index: Index) -> bool:
     if index.table is None or "qstore" not in index.table.info:
         return False
     naming, store = index.table.info["qstore"]
-    return not naming.native and not str(index.name).startswith(naming.name(store, "idx_"))
+    # After a reflection, the application's naming convention can have put more text around qstore's name.
+    return not naming.native and naming.name(store, "idx_") not in str(index.name)
 
 
 def name_of(index: Index) -> str:
