@@ -29,11 +29,11 @@ UNRELATED = {
         # If an overloaded function is passed with its arguments, ty unites the results of all its overloads.
         ("docs_workflows", "found `list[Sent] | Coroutine[Any, Any, list[Sent]]`"),
         # ty does not follow the decorator of Altair's `mark_` methods.
-        ("docs_notebooks", "Object of type `R@__call__` has no attribute `encode`"),
+        ("docs_analysis", "Object of type `R@__call__` has no attribute `encode`"),
     ],
     "pyrefly": [
         # SQLAlchemy's type for the keys of a row is wider than `str`.
-        ("docs_migrations", "(Insert, list[dict[_KeyType, Any]])"),
+        ("docs_tables", "(Insert, list[dict[_KeyType, Any]])"),
         # pyrefly does not know that `filter_by` accepts a hybrid property.
         ("docs_models", "Unexpected SQLAlchemy filter_by field `is_expired`"),
     ],

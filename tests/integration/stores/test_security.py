@@ -108,8 +108,7 @@ def test_the_source_never_runs_stored_data() -> None:
     """The source uses no pickle, no eval and no shell commands. It imports only modules whose names are constants."""
     found = {source: list(_find_code_execution(ast.parse(source.read_text(encoding="utf-8")))) for source in SOURCES}
     # `qstore work --processes` starts its own interpreter, without a shell.
-    # `lazy.py` imports qstore's own modules, for the attributes of its packages.
-    allowed = {"unix.py": {"subprocess"}, "windows.py": {"subprocess"}, "lazy.py": {"import_module"}}
+    allowed = {"unix.py": {"subprocess"}, "windows.py": {"subprocess"}}
     assert {source.name: set(names) for source, names in found.items() if names} == allowed
 
 
