@@ -112,7 +112,7 @@ def test_the_statement_in_the_manual_moves_the_stores_to_a_schema(empty_engine, 
     metadata.create_all(empty_engine)
     old["bill"].send(empty_engine, "ada")
 
-    section = PAGE.read_text(encoding="utf-8").partition("### Move or rename a store")[2]
+    section = PAGE.read_text(encoding="utf-8").partition("## Move or rename a store")[2]
     run_script(empty_engine, section.partition("```sql\n")[2].partition("```")[0])
 
     new, metadata = application("jobs")
