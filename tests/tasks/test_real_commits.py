@@ -22,6 +22,8 @@ from tests.support.workflows import state_of
 from tests.tasks.kinds import mysql_in_ci
 from tests.tasks.running import in_test
 
+pytestmark = pytest.mark.slow
+
 
 def commit(session):
     session.add(Note(text="mailed"))
