@@ -120,7 +120,11 @@ def stop() -> None:
 
 def end_sessions(url: URL) -> None:
     """Kill the sessions on a database."""
-    for (session,) in rows(server(), "SELECT id FROM information_schema.processlist WHERE db = %s", url.database):
+    # On MySQL 9, `information_schema.processlist` fails while any statement has an emoji.
+    sessions = [
+        session for session, _, _, database, *_ in rows(server(), "SHOW PROCESSLIST") if database == url.database
+    ]
+    for session in sessions:
         with suppress(pymysql.Error):  # it has ended
             rows(server(), f"KILL {session}")
 

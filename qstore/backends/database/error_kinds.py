@@ -74,6 +74,7 @@ MYSQL_INVALID_VIEW = 1356
 MYSQL_TRANSACTION_IN_PROGRESS = 1568
 MYSQL_CANNOT_CONNECT = 2003
 MYSQL_STATEMENT_TIMEOUT = 3024
+MYSQL_CANNOT_CONVERT = 3854
 
 MYSQL_CONFLICTS = (MYSQL_DEADLOCK, MYSQL_ROW_CHANGED)
 """The error numbers of a deadlock, and of a row that has changed since the snapshot. Both end the transaction."""

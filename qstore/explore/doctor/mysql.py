@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from sqlalchemy import Connection, text
 from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.error_kinds import MYSQL_LACKS_PRIVILEGE, mysql_code
+from qstore.backends.database.error_kinds import MYSQL_CANNOT_CONVERT, MYSQL_LACKS_PRIVILEGE, mysql_code
 from qstore.backends.database.errors import display_name
 from qstore.backends.mysql.server import check_tables, server_of
 from qstore.discovery import StoreLocation
@@ -86,7 +86,8 @@ def _open_transactions(connection: Connection) -> Iterator[str]:
     try:
         rows = connection.execute(_OPEN_TRANSACTIONS, {"long": LONG}).all()
     except DBAPIError as error:
-        if mysql_code(error) == MYSQL_LACKS_PRIVILEGE:  # only PROCESS shows transactions
+        # Only PROCESS shows transactions. MySQL 9 cannot show them while any statement has an emoji.
+        if mysql_code(error) in (MYSQL_LACKS_PRIVILEGE, MYSQL_CANNOT_CONVERT):
             return
         raise
     for id, age in rows:
