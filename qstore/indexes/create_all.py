@@ -6,6 +6,7 @@ from typing import Any
 
 from sqlalchemy import Connection, Index, MetaData, Table, event, inspect
 
+from qstore.backends.database.ddl import is_mock
 from qstore.indexes.ddl import create_statements
 from qstore.indexes.declared import TAKEN, declared_indexes, differences
 from qstore.indexes.definition import definition_of, is_indexable, is_of_application, refuse_harmful
@@ -27,7 +28,7 @@ def _check_single_indexes() -> None:
 
 
 def _before_create_index(index: Index, connection: Connection, **_: Any) -> None:
-    if index.table is not None and is_of_application(index) and isinstance(connection, Connection):
+    if index.table is not None and is_of_application(index):
         refuse_harmful(index, index.table)
         definition = definition_of(index, index.table)
         if definition is not None:
@@ -36,8 +37,6 @@ def _before_create_index(index: Index, connection: Connection, **_: Any) -> None
 
 def _before_create_all(metadata: MetaData, connection: Connection, tables: Sequence[Table], **_: Any) -> None:
     """Refuse an index before any DDL. Take the indexes out of the new tables, because SQLAlchemy adds no comment."""
-    if not isinstance(connection, Connection):  # a mock, which prints SQLAlchemy's own DDL
-        return
     for table in _with_indexes(metadata):
         if table in tables or is_indexable(table):
             differences(connection, table)
@@ -47,13 +46,24 @@ def _before_create_all(metadata: MetaData, connection: Connection, tables: Seque
             table.indexes.difference_update(table.info[TAKEN])
 
 
-def _after_create_all(metadata: MetaData, connection: Connection, **_: Any) -> None:
-    if not isinstance(connection, Connection):
-        return
+def _after_create_all(metadata: MetaData, connection: Connection, tables: Sequence[Table], **_: Any) -> None:
     for table in _with_indexes(metadata):
         table.indexes.update(table.info.pop(TAKEN, ()))
-        if is_indexable(table):
+        if is_mock(connection):
+            if table in tables:
+                _create_on_mock(connection, table)
+        elif is_indexable(table):
             _create_missing(connection, table)
+
+
+def _create_on_mock(connection: Connection, table: Table) -> None:
+    naming, _ = table.info["qstore"]
+    for index, definition in differences(connection, table).missing.items():
+        if definition is None:
+            index.create(connection)
+        else:
+            for statement in create_statements(definition, naming, connection.dialect.name):
+                connection.execute(statement)
 
 
 def _create_missing(connection: Connection, table: Table) -> None:

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection, Index, Table
 
+from qstore.backends.database.ddl import is_mock
 from qstore.compat.sqlalchemy.indexes import is_wanted_on
 from qstore.indexes.ddl import existing_indexes
 from qstore.indexes.definition import (
@@ -43,7 +44,10 @@ def differences(
     if not declared and not is_indexable(table):
         return Differences([], {})
     naming, store = table.info["qstore"]
-    existing = existing_indexes(connection, table.name, naming.translated(connection.get_execution_options()).schema)
+    existing = {}
+    if not is_mock(connection):
+        schema = naming.translated(connection.get_execution_options()).schema
+        existing = existing_indexes(connection, table.name, schema)
     outdated = {name: Definition(name, store, parts) for name, parts in existing.items() if parts is not None}
     definitions = {index: definition_of(index, table) for index in declared}
     # A notebook can declare an index twice. So does a reflection into the metadata, where a field has only its SQL.

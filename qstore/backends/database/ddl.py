@@ -17,6 +17,11 @@ def commits_ddl(dialect: Dialect) -> bool:
     return dialect.name in MYSQL
 
 
+def is_mock(connection: object) -> bool:
+    """Whether `create_all` or `drop_all` runs on `create_mock_engine`, which takes DDL and answers no query."""
+    return not isinstance(connection, Connection)
+
+
 def create_unless_existing(connection: Connection, statements: Iterable[str]) -> None:
     """Run statements that create tables, columns and indexes. Those that exist stay as they are."""
     for statement in statements:
