@@ -1,0 +1,121 @@
+"""Runs a query, and judges the result: right, refused, an error, or silently wrong."""
+
+import math
+import re
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import StrEnum, auto
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.exc import DBAPIError
+
+from tests.fields.queries import Computed, Query, Trait
+from tests.fields.sources import marks, orders
+
+_ANYWHERE = {Trait.NO_SINGLE_MEANING, Trait.COMPUTED_COLUMN_AS_OPERAND}
+MAY_BE_REFUSED = {
+    "sqlite": _ANYWHERE,
+    "turso": _ANYWHERE,
+    "postgresql": _ANYWHERE | {Trait.MIN_OR_MAX},
+    "mysql": _ANYWHERE | {Trait.SELECTS_UNTYPED_FUNCTION},
+    "mariadb": _ANYWHERE | {Trait.SELECTS_UNTYPED_FUNCTION, Trait.MIN_OR_MAX, Trait.SORTED_BY_LABEL},
+}
+"""Each other refusal fails the test. Otherwise, refusing all queries would pass it."""
+
+_ADVICE = re.compile(r"\bas_(string|integer|float|numeric|boolean)\b|\bISO\b|\bisoformat\b")
+_NO_FUNCTION_FOR_JSONB = re.compile(r"function \w+\([^)]*jsonb[^)]*\) does not exist")
+_NAMES = {**vars(sa), "marks": marks, "orders": orders, "order": orders.c}
+_NAMES |= {"Decimal": Decimal, "UTC": UTC, "date": date, "datetime": datetime}
+
+
+class Verdict(StrEnum):
+    RIGHT = auto()
+    REFUSED = auto()
+    """qstore has raised an error that advises a conversion."""
+    ERROR = auto()
+    WRONG = auto()
+
+
+@dataclass(frozen=True)
+class Outcome:
+    query: Query
+    verdict: Verdict
+    detail: str = ""
+
+    @property
+    def is_accepted(self) -> bool:
+        match self.verdict:
+            case Verdict.REFUSED:
+                return not self.query.traits.isdisjoint(MAY_BE_REFUSED[self.query.source.database])
+            case Verdict.ERROR:
+                can_lack_function = Trait.FUNCTION_OF_ONE_TYPE in self.query.traits
+                return can_lack_function and _NO_FUNCTION_FOR_JSONB.search(self.detail) is not None
+        return self.verdict is Verdict.RIGHT
+
+    def __str__(self) -> str:
+        return f"# {self.verdict}, with p = {self.query.source.name}\n{self.query}\n# {self.detail}"
+
+
+def judge(query: Query) -> Outcome:
+    try:
+        rows = _run(query)
+    except Exception as error:  # noqa: BLE001  each error has a verdict
+        is_refusal = not isinstance(error, DBAPIError) and _ADVICE.search(str(error).partition("[SQL:")[0])
+        first_line = str(error).partition("\n")[0]
+        return Outcome(query, Verdict.REFUSED if is_refusal else Verdict.ERROR, f"{type(error).__name__}: {first_line}")
+    difference = _difference(rows, query)
+    return Outcome(query, Verdict.WRONG, difference) if difference else Outcome(query, Verdict.RIGHT)
+
+
+def _run(query: Query) -> list[tuple[Any, ...]]:
+    source = query.source
+    names = {**_NAMES, "Model": source.model, "p": source.json, "i": source.number}
+    exec("\n".join(query.definitions), names)
+    with source.engine.connect() as connection:  # it rolls back
+        if query.write is None:
+            result = connection.execute(eval(query.code, names), query.parameters)
+        else:
+            connection.execute(eval(query.write, names), query.parameters)
+            result = connection.execute(eval(query.code, names))
+        return [tuple(row) for row in result]
+
+
+def _difference(rows: list[tuple[Any, ...]], query: Query) -> str | None:
+    """Describe how the rows differ from Python's answer. Returns None if they do not."""
+    lacking, surplus = list(query.answer), []
+    for row in rows:
+        place = next((place for place, expected in enumerate(lacking) if _is_same(row, expected)), None)
+        if place is None:
+            surplus.append(row)
+        else:
+            del lacking[place]
+    if surplus or lacking:
+        return f"{len(surplus)} surplus rows: {surplus[:4]}; {len(lacking)} lacking rows: {lacking[:4]}"
+    if query.is_ordered and not _is_same(rows, query.answer):
+        return f"found the order {rows}, expected {query.answer}"
+    return None
+
+
+def _is_same(found: Any, expected: Any) -> bool:
+    """Compare values and types. Unlike `==`, this tells True from 1, and 17 from Decimal(17)."""
+    match expected:
+        case Computed(bool() as value):
+            return isinstance(found, int) and found == value
+        case Computed(int() | float() as value):
+            if type(found) not in (int, float, Decimal):
+                return False
+            # MySQL divides integers to four places.
+            return bool(found == value) if value.is_integer() else math.isclose(found, value, abs_tol=1e-4)
+        case Computed(value):
+            return _is_same(found, value)
+        case float():  # JSON does not tell 17.0 from 17
+            return type(found) in (int, float) and found == expected
+        case list() | tuple():
+            has_same_length = type(found) is type(expected) and len(found) == len(expected)
+            return has_same_length and all(map(_is_same, found, expected, strict=True))
+        case dict():
+            has_same_keys = isinstance(found, dict) and found.keys() == expected.keys()
+            return has_same_keys and all(_is_same(found[key], value) for key, value in expected.items())
+    return type(found) is type(expected) and found == expected
