@@ -1,11 +1,12 @@
 """The path of a field in JSON. It is written into the SQL, because no database matches a parameter with an index."""
 
 import re
-from typing import Any, TypeIs
+from typing import Any, TypeGuard, TypeIs
 
-from sqlalchemy import Text
+from sqlalchemy import BinaryExpression, Text
 from sqlalchemy.exc import CompileError
 from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.sql import operators
 from sqlalchemy.sql.compiler import SQLCompiler
 
 from qstore.compat.sqlalchemy.elements import Inline
@@ -35,6 +36,12 @@ def is_subscript(value: object) -> TypeIs[Subscript]:
     """Whether a value consists of names and positions, and not of SQL expressions."""
     keys = value if isinstance(value, tuple) else (value,)
     return all(type(key) in (str, int) for key in keys)
+
+
+def is_field(json: object) -> TypeGuard[BinaryExpression[Any]]:
+    """Whether an expression is the result of a subscript."""
+    subscripts = (operators.json_getitem_op, operators.json_path_getitem_op)
+    return isinstance(json, BinaryExpression) and json.operator in subscripts
 
 
 def can_be_inline(subscript: Subscript) -> bool:

@@ -101,6 +101,9 @@ class Conditions(Expressions):
         def evaluate(row: Row) -> bool:
             is_null = value.evaluate(row) is None
             is_stored_null = is_null and value.field is not None and not value.is_missing(row)
+            is_first_item = value.field is not None and value.field.path[-1:] == (0,)
+            if is_null and is_first_item and self.source.database in ("mysql", "mariadb"):
+                raise Undefined  # they take a value that is no list, such as null, for its own first item
             if is_stored_null and self.is_behind_subquery:
                 raise Undefined
             return (is_null and not is_stored_null) == (method == "is_")
@@ -120,7 +123,10 @@ class Conditions(Expressions):
                 parameter = strict("literal({})", lambda value: value, self.constant(kind))
             case _:
                 parameter = self.parameter(self.chance.choice(CONSTANTS[kind]))
-        return self._in_either_order(self.field(kind), self.sign(kind), parameter)
+        left, right = self._shuffled(self.field(kind), parameter)
+        if left is parameter and left.code.startswith("bindparam") and "," not in left.code:
+            self.traits.add(Trait.LATE_PARAMETER_FIRST)
+        return self.comparison(left, self.sign(kind), right)
 
     def _with_scalar_subquery(self, _depth: int) -> Term:
         kind = self.kind()
@@ -185,7 +191,7 @@ class Conditions(Expressions):
         match self.chance.randrange(6):
             case 0:
                 items.insert(self.chance.randint(0, len(items)), None)
-            case 1:  # no stored text looks like this number, and no stored number like this text
+            case 1 if items:  # no stored text looks like this number, and no stored number like this text
                 items.insert(self.chance.randint(0, len(items)), 5 if kind in (Kind.TEXT, Kind.TIME) else "Cy")
             case 2:
                 return self._membership(self.field(kind), self.parameter(items, ", expanding=True").code, items)
@@ -269,7 +275,10 @@ class Conditions(Expressions):
         name = self.chance.choice(["name", "m"])
         field = self.term_of(TOP_FIELDS[name])
         detail = Term(f"order.details[{name!r}]", lambda row: row.order["details"][name], can_be_field=True)
-        match self.chance.randrange(3):
+        shape = self.chance.randrange(3)
+        if shape < 2:
+            self.traits.add(Trait.IN_WITH_JSON_COLUMN)
+        match shape:
             case 0:
                 items = [detail.evaluate(row) for row in self.source.rows[:3]]
                 return self._membership(field, f"select({detail.code}).where(order.id <= 3)", items, is_json=True)

@@ -25,7 +25,7 @@ from tests.fields.terms import Term, Undefined, choosing, combined, constant, of
 CONSTANTS: dict[Kind, Sequence[Any]] = {
     Kind.NUMBER: NUMBERS,
     Kind.LONG: LONGS,
-    Kind.TEXT: [*NAMES, "[1]"],  # not 'null' or '"a"', because a call's argument also equals its JSON text
+    Kind.TEXT: [*NAMES, "[1]", "null", '"Ann"'],
     Kind.TIME: TIMES,
     Kind.BOOLEAN: BOOLEANS,
 }
@@ -37,6 +37,12 @@ DIVISIONS = {"/": operator.truediv, "//": operator.floordiv, "%": operator.mod}
 
 def subscripts(path: Sequence[str | int]) -> str:
     return "".join(f"[{subscript!r}]" for subscript in path)
+
+
+def _floor_of_sqlalchemy(dividend: int | None, divisor: int | None) -> int:
+    if dividend is None or divisor is None:
+        raise Undefined  # on SQLite, SQLAlchemy's `floor` fails for NULL, also with an ordinary column
+    return dividend // divisor
 
 
 class Expressions(ABC):
@@ -153,10 +159,13 @@ class Expressions(ABC):
         if self.chance.random() < 0.25:
             key_kind = self.kind()
             results = self._shuffled(self.value(kind, depth), self.operand(kind, 0))
+            field = self.field(key_kind)
+            if "[" not in field.code and field.code in (result.code for result in results):
+                self.traits.add(Trait.ONE_OBJECT_TWICE)
             term = combined(
                 "case(({1}, {2}), value={0}, else_={3})",
                 lambda value, key, then, otherwise: then if value == key else otherwise,
-                self.field(key_kind),
+                field,
                 self.constant(key_kind),
                 *results,
             )
@@ -187,6 +196,8 @@ class Expressions(ABC):
 
         name = "max" if self.source.database in ("sqlite", "turso") else "greatest"
         arguments = self._shuffled(self.value(kind, depth), self.operand(kind, 0))
+        if all(argument.is_fields_alone for argument in arguments):
+            self.traits.add(Trait.GREATEST_OF_FIELDS)
         return choosing(combined(f"func.{name}({{}}, {{}})", greatest, *arguments), *arguments, has_type=False)
 
     def _arithmetic(self, kind: Kind, depth: int) -> Term:
@@ -205,6 +216,8 @@ class Expressions(ABC):
             # These are positive integers, because `//` and `%` are those of SQL unless a field is on the left.
             quantity = Term("order.quantity", lambda row: row.order["quantity"])
             left, right = self.chance.choice([self.row_number, quantity, constant(21)]), field
+            if sign == "//" and left.code != "21":
+                return combined("({} // {})", _floor_of_sqlalchemy, left, right)
         else:
             left = self.value(kind, depth) if sign == "/" else self.field(kind)
             right = field if field and self.chance.random() < 0.3 else constant(self.chance.choice([2, 4, -4, 0.5]))

@@ -13,10 +13,18 @@ class Trait(Enum):
     MIN_OR_MAX = auto()
     SORTED_BY_LABEL = auto()
     """Also a sorted union, which can only be sorted by a label."""
+    SORTED_BY_FUNCTION = auto()
+    """The order depends on a function of fields alone, such as `coalesce`."""
+    IN_WITH_JSON_COLUMN = auto()
+    GREATEST_OF_FIELDS = auto()
+    LATE_PARAMETER_FIRST = auto()
+    """A parameter without a type stands left of a field."""
+    ONE_OBJECT_TWICE = auto()
+    """One Python object is both the value and a result of CASE."""
     SELECTS_UNTYPED_FUNCTION = auto()
     """The result of a function such as `lag`, `nullif` or `greatest` of fields alone is selected."""
     COMPUTED_COLUMN_AS_OPERAND = auto()
-    """A subquery's column that is a function of fields stands right of an operator, or in a function."""
+    """A subquery's column that is a function of fields stands beside a column, or in a function."""
     FUNCTION_OF_ONE_TYPE = auto()
     """A field is the argument of a function such as `lower` or `abs`, which PostgreSQL does not have for jsonb."""
 

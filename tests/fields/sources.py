@@ -8,6 +8,7 @@ from random import Random
 from typing import Any
 
 import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import JSONB
 
 import qstore
 from tests.fields.documents import FIELDS, WHOLE_VALUES, Field, Row, random_documents, random_orders, random_values
@@ -26,7 +27,7 @@ orders = sa.Table(
     sa.Column("name", sa.String(50)),
     sa.Column("due", sa.String(50)),
     sa.Column("paid", sa.Boolean),
-    sa.Column("details", sa.JSON),
+    sa.Column("details", sa.JSON().with_variant(JSONB(), "postgresql")),  # its type json has no equality
     sa.Column("day", sa.Date),
 )
 marks = sa.Table(

@@ -115,6 +115,7 @@ class Statement:
         shape = self._chance.choice(["direct", "direct", "label", "subquery", "union"])
         kind = self._terms.kind()
         value = self._terms.value(kind, self._depth - 1) if shape == "direct" else self._selected_value(kind, less=1)
+        self._note_sorting_by(value)
         rows = self._sortable_rows(value)
         where = self._where(rows, value)
         is_descending = self._chance.random() < 0.4
@@ -150,7 +151,13 @@ class Statement:
 
         template, argument, rows = self._aggregate(self._groupable_rows(key))
         aggregate = template.format(argument.code)
-        code = f"select(key, {aggregate}){self._where(rows, key, argument)}.group_by(key)"
+        where = self._where(rows, key, argument)
+        # MySQL does not recognize a subquery or a list of tuples in GROUP BY, also with ordinary columns.
+        needs_label = "select(" in key.code or "tuple_(" in key.code
+        if needs_label or self._chance.random() < 0.2:
+            code = f"select(key.label('k'), {aggregate}){where}.group_by({"text('k')" if needs_label else "'k'"})"
+        else:
+            code = f"select(key, {aggregate}){where}.group_by(key)"
         results = {value: _aggregated(template, argument, group) for value, group in _groups(key, rows).items()}
         is_numeric = all(isinstance(result, int | float | None) for result in results.values())
         if is_numeric and any(results.values()) and self._chance.random() < 0.4:
@@ -171,6 +178,7 @@ class Statement:
         values = [value.evaluate(row) for row in rows]
         results: list[Any]
         if shape == "rank":
+            self._note_sorting_by(value)
             window = f"func.rank().over(order_by={value.code})"
             results = [sorted(values).index(own) + 1 for own in values]
         elif shape == "partition":
@@ -223,7 +231,7 @@ class Statement:
             link = "order.id == inner.c.i, " if _uses_orders(other) else ""
             code = f"select(inner.c.i, inner.c.v).where({link}{condition.code})"
             answer = [(row.number, _expected(value, row)) for row in rows if condition.evaluate(row)]
-            is_operand = right is column and _uses_orders(other)
+            is_operand = _uses_orders(other)  # Python asks the order's column first, whose class is a subclass
         if is_function and is_operand:
             self._terms.traits.add(Trait.COMPUTED_COLUMN_AS_OPERAND)
         inner = f"select(i.label('i'), {value.code}.label('v')){self._where(rows, value)}"
@@ -256,6 +264,10 @@ class Statement:
             write = f"update(orders).values({column}=select({value.code}){where}.scalar_subquery())"
         check = f"select(order.id, order.{column}){self._where(rows, number='order.id')}"
         return [self._query(check, answer, write=write)]
+
+    def _note_sorting_by(self, value: Term) -> None:
+        if value.is_fields_alone and value.field is None:
+            self._terms.traits.add(Trait.SORTED_BY_FUNCTION)
 
     def _selected_value(self, kind: Kind, less: int = 0) -> Term:
         value = self._terms.value(kind, self._depth - less)

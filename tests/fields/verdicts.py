@@ -14,13 +14,15 @@ from sqlalchemy.exc import DBAPIError
 from tests.fields.queries import Computed, Query, Trait
 from tests.fields.sources import marks, orders
 
-_ANYWHERE = {Trait.NO_SINGLE_MEANING, Trait.COMPUTED_COLUMN_AS_OPERAND}
+_ANYWHERE = {Trait.NO_SINGLE_MEANING, Trait.COMPUTED_COLUMN_AS_OPERAND, Trait.ONE_OBJECT_TWICE}
+_ON_MYSQL = _ANYWHERE | {Trait.LATE_PARAMETER_FIRST, Trait.SELECTS_UNTYPED_FUNCTION, Trait.GREATEST_OF_FIELDS}
 MAY_BE_REFUSED = {
     "sqlite": _ANYWHERE,
     "turso": _ANYWHERE,
-    "postgresql": _ANYWHERE | {Trait.MIN_OR_MAX},
-    "mysql": _ANYWHERE | {Trait.SELECTS_UNTYPED_FUNCTION},
-    "mariadb": _ANYWHERE | {Trait.SELECTS_UNTYPED_FUNCTION, Trait.MIN_OR_MAX, Trait.SORTED_BY_LABEL},
+    "postgresql": _ANYWHERE | {Trait.LATE_PARAMETER_FIRST, Trait.MIN_OR_MAX},
+    "mysql": _ON_MYSQL,
+    "mariadb": _ON_MYSQL
+    | {Trait.MIN_OR_MAX, Trait.SORTED_BY_LABEL, Trait.SORTED_BY_FUNCTION, Trait.IN_WITH_JSON_COLUMN},
 }
 """Each other refusal fails the test. Otherwise, refusing all queries would pass it."""
 

@@ -1,0 +1,110 @@
+"""Arithmetic with a field, as Python does it."""
+
+from collections.abc import Callable
+from decimal import Decimal
+from typing import Any, override
+
+from sqlalchemy import BindParameter, ClauseElement, Dialect, Numeric, TypeDecorator, literal, type_coerce
+from sqlalchemy.sql import operators
+
+from qstore.orm.functions import Sql, define
+from qstore.orm.values.forms import Form, InForm, form_of
+from qstore.orm.values.parameters import is_untyped_parameter, operand, with_type
+from qstore.orm.values.places import ARITHMETIC
+from qstore.orm.values.refusals import refuse
+
+
+class Number(TypeDecorator[Any]):
+    """An int or a float. The servers compute with exact decimals, because a float would lose the last of 64 bits."""
+
+    impl = Numeric(asdecimal=False)
+    cache_ok = True
+
+    class Comparator(TypeDecorator.Comparator[Any]):
+        """Keeps the type through each operator."""
+
+        @override
+        def operate(self, op: operators.OperatorType, *other: Any, **kwargs: Any) -> Any:
+            if op in ARITHMETIC:
+                return _computed(op, self.expr, _as_operand(other[0]))
+            return super().operate(op, *other, **kwargs)
+
+        @override
+        def reverse_operate(self, op: operators.OperatorType, other: Any, **kwargs: Any) -> Any:
+            if op in ARITHMETIC:
+                return _computed(op, _as_operand(other), self.expr)
+            return super().reverse_operate(op, other, **kwargs)
+
+    comparator_factory = Comparator
+
+    @override
+    def bind_processor(self, dialect: Dialect) -> Callable[[Any], Any]:
+        return _checked if dialect.name == "sqlite" else _exact
+
+    @override
+    def result_processor(self, dialect: Dialect, coltype: Any) -> Callable[[Any], Any]:
+        return _plain
+
+
+def _checked(value: object) -> int | float | None:
+    number = operand(value)
+    if number is not None and not isinstance(number, (int, float)):
+        refuse(f"expected a number beside the number of a field, found {type(value).__name__}")
+    return number
+
+
+def _exact(value: object) -> Decimal | None:
+    number = _checked(value)
+    return None if number is None else Decimal(str(+number))  # `+True` is 1
+
+
+def _plain(value: object) -> object:
+    if not isinstance(value, Decimal):
+        return value
+    return int(value) if value == value.to_integral_value() else float(value)
+
+
+def as_number(expression: Sql) -> Sql:
+    """Return a field, or any other expression, as a number."""
+    return InForm(expression, Form.NUMBER, Number())
+
+
+def _as_operand(given: Any) -> Sql:
+    other = operand(given)
+    if not isinstance(other, ClauseElement):
+        return literal(_checked(other), Number())
+    if isinstance(other, BindParameter) and (is_untyped_parameter(other) or form_of(other) is Form.NUMBER):
+        return with_type(other, Number())
+    form = form_of(other)
+    if form is Form.TEXT:
+        refuse("expected a number in arithmetic with a field, found a text")
+    return _bit(other) if form is Form.BOOLEAN else as_number(other)  # type: ignore[arg-type]
+
+
+_bit = define(Number(), "<0>", "CAST(<0> AS integer)")
+
+# SQL rounds a quotient towards 0, and Python down. SQLite's `%` drops the fractions of its operands.
+_ARE_INTEGERS = "typeof(<0> + <1>) = 'integer'"
+_REMAINDER = "mod(mod(<0>, <1>) + <1>, <1>)"
+_FLOOR = "CAST(<0> / <1> AS INTEGER) - (<0> / <1> < CAST(<0> / <1> AS INTEGER))"
+_quotient = define(Number(), "CAST(<0> AS REAL) / <1>", "CAST(<0> AS float8) / <1>", "(<0> + 0e0) / <1>")
+_floored = define(
+    Number(),
+    f"CASE WHEN {_ARE_INTEGERS} THEN <0> / <1> - (<0> - <0> / <1> * <1> <> 0 AND (<0> < 0) <> (<1> < 0))"
+    f" ELSE {_FLOOR} END",
+    f"div(<0> - {_REMAINDER}, <1>)",
+    f"round((<0> - {_REMAINDER}) / <1>)",
+)
+_remainder = define(Number(), "<0> - <2> * <1>", _REMAINDER, _REMAINDER)
+"""The third argument is the result of `//`."""
+_decimal = define(Number(), "<0>", "CAST(<0> AS numeric)")
+
+
+def _computed(op: operators.OperatorType, left: Sql, right: Sql) -> Sql:
+    if op is operators.truediv:
+        return _quotient(left, right)
+    if op in (operators.floordiv, operators.mod):
+        exact = (_decimal(left), _decimal(right))
+        quotient = _floored(*exact)
+        return quotient if op is operators.floordiv else _remainder(*exact, quotient)
+    return type_coerce(TypeDecorator.Comparator(left).operate(op, right), Number())

@@ -1,0 +1,42 @@
+"""What each database must do to give a field a form."""
+
+from abc import ABC, abstractmethod
+
+from qstore.orm.functions import Sql
+from qstore.orm.values.forms import Form
+from qstore.orm.values.places import Place
+
+
+class Database(ABC):
+    """The SQL of the forms on one database."""
+
+    accepts_value_for: frozenset[Form]
+    """The forms for which `VALUE` serves as it is, or makes the database raise an error."""
+
+    @abstractmethod
+    def check(self, place: Place) -> None:
+        """Refuse a place in which the database would give a wrong result."""
+
+    @abstractmethod
+    def from_json(self, json: Sql, place: Place) -> Sql:
+        """Convert JSON."""
+
+    def from_value(self, value: Sql, place: Place) -> Sql:
+        """Convert an expression that has the form `VALUE`."""
+        return self.from_json(value, place)
+
+    @abstractmethod
+    def to_json(self, plain: Sql, form: Form | None) -> Sql:
+        """Return a text, a number, a boolean or an expression of an unknown type as JSON."""
+
+    @abstractmethod
+    def as_key(self, json: Sql, place: Place) -> Sql:
+        """Return a field by which its query groups. `null` and a missing field must be one group."""
+
+    @abstractmethod
+    def never_null(self, converted: Sql, form: Form) -> Sql:
+        """Replace NULL by something that equals no value. NOT IN finds nothing if its subquery has a NULL."""
+
+    def fetched(self, value: str) -> str:
+        """Return the SQL that hands a `VALUE` to the driver."""
+        return value

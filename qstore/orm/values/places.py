@@ -1,0 +1,290 @@
+"""Finds the form that a field needs from its place in a statement, such as ORDER BY or the right of an operator."""
+
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import sqlalchemy as sa
+from sqlalchemy.sql import operators
+from sqlalchemy.sql.elements import ExpressionClauseList
+from sqlalchemy.types import NullType
+
+from qstore.compat.sqlalchemy import ancestors as statements
+from qstore.compat.sqlalchemy.ancestors import Ancestor, is_wrapper, unwrapped
+from qstore.errors import InvalidInput
+from qstore.orm.values.forms import (
+    PLAIN,
+    Fetched,
+    Form,
+    InForm,
+    JsonComparison,
+    choices_of,
+    form_for_function,
+    form_of,
+    form_of_type,
+)
+from qstore.orm.values.parameters import is_untyped_parameter
+from qstore.orm.values.refusals import refuse
+
+ARITHMETIC = {operators.add, operators.sub, operators.mul, operators.truediv, operators.floordiv, operators.mod}
+EQUALITY = (operators.eq, operators.ne)
+IN = (operators.in_op, operators.not_in_op)
+ORDERING = (operators.lt, operators.le, operators.gt, operators.ge, operators.between_op, operators.not_between_op)
+
+_SORTING_FUNCTIONS = ("min", "max", "least", "greatest")
+_SUBTOTALS = ("rollup", "cube", "grouping_sets", "grouping")
+
+
+class Place(NamedTuple):
+    """What a statement needs of a field."""
+
+    form: Form
+    is_choice: bool = False
+    """Whether the field passes a function such as `coalesce` on its way to what has decided the form."""
+    sorter: str | None = None
+    """What compares the field with other values on that way, such as `max`."""
+    modifiers: tuple[Any, ...] = ()
+    """The operators of an item of ORDER BY, such as `desc_op`."""
+    is_printed: bool = False
+    """Whether a number that is computed from the field becomes a text."""
+
+
+class _Path(NamedTuple):
+    """The way from a field to the top of its statement."""
+
+    passed: tuple[Any, ...]
+    ahead: Sequence[Ancestor]
+    position: int = 0
+    """The field's column in the query or the tuple that was passed last."""
+
+    @property
+    def parent(self) -> Any:
+        return self.ahead[0].element if self.ahead else None
+
+    def up(self, position: int | None = None) -> _Path:
+        return _Path((*self.passed, self.parent), self.ahead[1:], self.position if position is None else position)
+
+    def is_in(self, *parts: object) -> bool:
+        """Whether the way comes from one of these parts of the parent."""
+        return any(part is element for part in parts for element in self.passed)
+
+    def positions_in(self, expressions: Iterable[Any]) -> list[int]:
+        """Return the positions of the expressions from which the way comes."""
+        child = next(element for element in reversed(self.passed) if not is_wrapper(element))
+        return [position for position, expression in enumerate(expressions) if unwrapped(expression) is child]
+
+
+def place_of(field: Any, ancestors: Sequence[Ancestor]) -> Place:
+    """Return what the ancestors of a field need of it."""
+    place = _place(_Path((field, unwrapped(field)), ancestors))
+    return place._replace(is_printed=_is_printed(ancestors)) if place.form is Form.NUMBER else place
+
+
+def _place(path: _Path) -> Place:
+    if path.ahead and path.ahead[0].clause in ("GROUP BY", "DISTINCT ON"):
+        return Place(Form.VALUE)
+    match parent := path.parent:
+        case None | sa.AliasedReturnsRows() | sa.Exists() | JsonComparison():
+            return Place(Form.VALUE)
+        case InForm():
+            return Place(parent.form if parent.is_left_to_fields else Form.VALUE)
+        case Fetched():
+            return _place(path._replace(ahead=path.ahead[1:]))
+        case sa.Select():
+            return _in_select(path)
+        case sa.CompoundSelect():
+            return _in_union(path)
+        case sa.UpdateBase():
+            return _in_write(path)
+        case sa.Join() | sa.BooleanClauseList():
+            return Place(Form.TRUTH)
+        case sa.Cast() | sa.TypeCoerce():
+            return Place(_for_cast(parent.type))
+        case sa.Tuple():
+            return _agreed(_place(path.up(position)) for position in path.positions_in(parent.clauses))
+        case sa.BinaryExpression() | ExpressionClauseList() if parent.operator is not operators.and_:
+            return _beside_operator(path)
+        case sa.UnaryExpression() if parent.operator in (operators.inv, operators.is_true, operators.is_false):
+            return Place(Form.TRUTH)
+        case sa.Function() | sa.Case() | sa.Over() | sa.FunctionFilter() | sa.WithinGroup():
+            return _in_function(path)
+        case sa.FunctionElement() | sa.Extract():
+            return Place(Form.ARGUMENT)
+    return _in_order(path) if path.is_in(statements.own_order(parent)) else _place(path.up())
+
+
+def _agreed(places: Iterable[Place]) -> Place:
+    """Return the place of a field that stands in several parts of its parent. The compiler does not say which one."""
+    first, *others = [*places] or [Place(Form.VALUE)]
+    if any(other.form is not first.form for other in others):
+        refuse("one Python object of a field stands where different types are needed")
+    return first
+
+
+def _for_cast(target: Any) -> Form:
+    try:
+        form = form_of_type(target)
+    except InvalidInput:  # such as a date, which the database reads from a text
+        return Form.TEXT
+    return {Form.TEXT: Form.SQLALCHEMY_JSON, Form.BOOLEAN: Form.TRUTH}.get(form, form) if form else Form.ARGUMENT
+
+
+def _beside_operator(path: _Path) -> Place:
+    op = path.parent.operator
+    if isinstance(op, operators.custom_op):
+        return Place(Form.SQLALCHEMY_JSON)
+    parts = list(path.parent.get_children())
+    if operators.is_comparison(op):
+        left, right = path.parent.left, path.parent.right
+        other = right if path.is_in(left) else left
+        if is_untyped_parameter(other):
+            return Place(Form.PARAMETER)
+        return _compared(op, form_of(other, path.position))
+    forms = {form_of(part) for part in parts}
+    if op is not operators.concat_op:
+        return Place(Form.NUMBER if op in ARITHMETIC else Form.ARGUMENT)
+    return Place(Form.JSONB if Form.JSON in forms else Form.TEXT)
+
+
+def _compared(op: Any, other: Form | None) -> Place:
+    """Return the place of a field that is compared with an expression of a form."""
+    sorter = "a comparison" if op in ORDERING else None
+    if other is Form.JSON:
+        return Place(Form.COMPARED_JSON, sorter=sorter)
+    if other is Form.VALUE:
+        return Place(Form.MEMBER) if op in IN else Place(Form.NATIVE, sorter=sorter)
+    if other is None:
+        return Place(Form.NATIVE if op in (*EQUALITY, *ORDERING) else Form.ARGUMENT)
+    return Place(other)
+
+
+def _in_function(path: _Path) -> Place:
+    parent = path.parent
+    match parent:
+        case sa.Case() if path.is_in(*(condition for condition, _ in parent.whens)):
+            return Place(Form.TRUTH) if parent.value is None else _compared(operators.eq, form_of(parent.value))
+        case sa.Case() if path.passed[-1] is parent.value:
+            as_result = [_as_choice(path, sorter=None)] if path.is_in(*choices_of(parent)) else []
+            return _agreed([_compared(operators.eq, form_of(parent.whens[0][0])), *as_result])
+        case sa.FunctionFilter() if not path.is_in(parent.func):
+            return Place(Form.TRUTH)
+        case sa.Over() if path.is_in(parent.partition_by):
+            return Place(Form.KEY)
+        case sa.Over() if path.is_in(parent.order_by):
+            return _in_order(path)
+        case sa.Over() | sa.FunctionFilter():
+            return _place(path.up())
+    name = parent.name.lower() if isinstance(parent, sa.Function) else ""
+    if "json" in name:
+        return Place(Form.JSON)
+    if name in _SUBTOTALS:
+        return Place(Form.VALUE)
+    if name == "count":
+        return Place(Form.KEY)
+    if form := form_for_function(parent):
+        return Place(form)
+    if path.is_in(*choices_of(parent)):
+        return _as_choice(path, sorter=name if name in _SORTING_FUNCTIONS else None)
+    return Place(Form.JSON if isinstance(parent.type, sa.JSON) else Form.ARGUMENT)
+
+
+def _as_choice(path: _Path, sorter: str | None) -> Place:
+    """Return the place of a field that can be the result of its parent, as in `coalesce(field, 0)`."""
+    form = form_of(path.parent)
+    if form in PLAIN:
+        return Place(form, is_choice=True)
+    place = Place(Form.JSON) if form is Form.JSON else _place(path.up())
+    if place.form is Form.ORDER:
+        return Place(Form.KEY, is_choice=True, sorter=sorter or "ORDER BY")
+    form = {Form.VALUE: Form.KEY, Form.MEMBER: Form.NATIVE}.get(place.form, place.form)
+    return Place(form, is_choice=True, sorter=sorter or place.sorter)
+
+
+def _in_order(path: _Path) -> Place:
+    modifiers = tuple(element.modifier for element in path.passed if isinstance(element, sa.UnaryExpression))
+    return Place(Form.ORDER, modifiers=modifiers)
+
+
+def _in_select(path: _Path) -> Place:
+    select, clause = path.ahead[0]
+    match clause:
+        case "ORDER BY":
+            return _in_order(path)
+        case "LIMIT":
+            return Place(Form.NUMBER)
+        case "columns":
+            positions = path.positions_in(select.selected_columns)
+            return _agreed(_as_column(path.up(position), select) for position in positions)
+    return Place(Form.TRUTH)
+
+
+def _in_union(path: _Path) -> Place:
+    union, clause = path.ahead[0]
+    if clause is not None:
+        return Place(Form.VALUE)
+    form = form_of(union, path.position)
+    if form is not Form.VALUE:
+        return Place(Form.SQLALCHEMY_JSON if form is Form.JSON else form or Form.ARGUMENT)
+    place = _as_column(path.up(), union)
+    is_distinct = union.keyword.value != "UNION ALL"
+    return place._replace(form=Form.KEY) if is_distinct and place.form is Form.VALUE else place
+
+
+def _as_column(path: _Path, select: Any) -> Place:
+    """Return the place of a field that a query selects. `path` has passed that query."""
+    place = _place(path)
+    if place.form not in (Form.VALUE, Form.KEY):
+        return place
+    column = select.selected_columns[path.position]
+    is_last_query = not isinstance(path.parent, sa.CompoundSelect)
+    if isinstance(column.type, NullType) and is_last_query and not place.is_choice:
+        return Place(Form.UNTYPED)
+    if getattr(column, "name", None) in set(statements.sorted_names(select)):
+        return place._replace(form=Form.KEY, sorter="ORDER BY")
+    return place
+
+
+def _in_write(path: _Path) -> Place:
+    statement, clause = path.ahead[0]
+    if clause == "columns":  # of RETURNING
+        return Place(Form.UNTYPED if isinstance(path.passed[-1].type, NullType) else Form.VALUE)
+    if statement.is_delete:
+        return Place(Form.TRUTH)
+    if isinstance(path.passed[-1], sa.SelectBase):
+        columns = [statements.selected_into(statement)[path.position]]
+    else:
+        written = statements.written_values(statement)
+        child = next(element for element in reversed(path.passed) if isinstance(element, sa.ColumnElement))
+        columns = [column for column, value in written if unwrapped(value) is unwrapped(child)]
+    places = [Place(form_of_type(column.type) or Form.ARGUMENT) for column in columns if column is not None]
+    return _agreed(places or [Place(Form.TRUTH)])
+
+
+def is_listed(ancestors: Sequence[Ancestor]) -> bool:
+    """Whether a field is the column of a subquery in IN or NOT IN."""
+    is_selected = False
+    for element, clause in ancestors:
+        if isinstance(element, sa.Select) and clause == "columns":
+            is_selected = True
+        elif not is_wrapper(element) and not (is_selected and isinstance(element, (sa.SelectBase, sa.ScalarSelect))):
+            return is_selected and isinstance(element, sa.BinaryExpression) and element.operator in IN
+    return False
+
+
+def _is_printed(ancestors: Sequence[Ancestor]) -> bool:
+    """Whether a number becomes a text further up, as in `concat(field + 1, " items")`."""
+    for element, _ in ancestors:
+        is_condition = isinstance(element, sa.BinaryExpression) and operators.is_comparison(element.operator)
+        if is_condition or isinstance(element, sa.Select):
+            break
+        if isinstance(element, sa.ColumnElement) and isinstance(element.type, sa.String):
+            return True
+        if form_for_function(element) is Form.TEXT:
+            return True
+    return False
+
+
+def is_key(field: Any, ancestors: Sequence[Ancestor]) -> bool:
+    """Whether the innermost query groups its rows by a field, with GROUP BY or DISTINCT."""
+    select = next((element for element, _ in ancestors if isinstance(element, sa.Select)), None)
+    keys = () if select is None else statements.distinct_keys(select)
+    return any(key is not None and field.compare(key, compare_annotations=False) for key in keys)

@@ -1,0 +1,82 @@
+"""The forms on PostgreSQL. A `VALUE` is jsonb, which PostgreSQL compares and sorts by value."""
+
+from typing import override
+
+from sqlalchemy import JSON
+from sqlalchemy.sql import operators
+from sqlalchemy.types import NullType
+
+from qstore.orm import conversions
+from qstore.orm.functions import Sql, define
+from qstore.orm.values.database import Database
+from qstore.orm.values.forms import JSON_FORMS, PLAIN, Form
+from qstore.orm.values.places import Place
+from qstore.orm.values.refusals import refuse, refuse_parameter
+
+_key = define(JSON(), "nullif(<0>, 'null')")
+_number = define(NullType(), "coalesce(<0>, CAST(<1> AS integer))")
+_boolean = define(
+    NullType(), "CASE <0> WHEN 'true' THEN true WHEN 'false' THEN false WHEN '1' THEN true WHEN '0' THEN false END"
+)
+_truth = define(NullType(), """nullif(<0>, 'null') NOT IN ('false', '0', '""', '[]', '{}')""")
+_to_json = define(JSON(), "to_jsonb(<0>)")
+_text_to_json = define(JSON(), "to_jsonb(CAST(<0> AS text))")
+
+
+_NO_TEXT = "chr(1) || 'null' || chr(1)"
+"""No ordinary text has these control characters."""
+_NEVER_NULL = {
+    Form.NUMBER: define(NullType(), "coalesce(<0>, 'NaN')"),
+    Form.TEXT: define(NullType(), f"coalesce(<0>, {_NO_TEXT})"),
+    Form.MEMBER: define(NullType(), f"coalesce(<0>, to_jsonb({_NO_TEXT}))"),
+}
+
+_WITH_NULL = (*JSON_FORMS, Form.VALUE, Form.MEMBER, Form.PRESENCE)
+
+
+class Postgresql(Database):
+    """PostgreSQL."""
+
+    accepts_value_for = frozenset(Form) - {*PLAIN, Form.TRUTH}
+
+    @override
+    def check(self, place: Place) -> None:
+        if place.form is Form.PARAMETER:
+            refuse_parameter()
+        if place.sorter in ("min", "max") and place.form is not Form.NUMBER:
+            refuse(f"PostgreSQL has no {place.sorter} of JSON")
+        if place.sorter and place.form is Form.TEXT:
+            refuse(f"{place.sorter} would compare texts, in which 9 is more than 10")
+
+    @override
+    def from_json(self, json: Sql, place: Place) -> Sql:
+        match place.form:
+            case Form.TEXT:
+                return conversions.as_text(json)
+            case Form.NUMBER:
+                return _number(conversions.as_number(json), conversions.as_boolean(json))
+            case Form.BOOLEAN:
+                return _boolean(conversions.as_text(json))
+            case Form.TRUTH:
+                return _truth(json)
+            case Form.ORDER:  # `null` is less than each value. As NULL, it would come before the largest one
+                places_nulls = {operators.nulls_first_op, operators.nulls_last_op}.intersection(place.modifiers)
+                return _merged(json) if places_nulls else json
+        return json if place.form in _WITH_NULL and not place.is_choice else _merged(json)
+
+    @override
+    def to_json(self, plain: Sql, form: Form | None) -> Sql:
+        return _text_to_json(plain) if form is Form.TEXT else _to_json(plain)
+
+    @override
+    def as_key(self, json: Sql, place: Place) -> Sql:
+        """After the grouping, the query can use only the expression that GROUP BY has."""
+        return _key(json)
+
+    @override
+    def never_null(self, converted: Sql, form: Form) -> Sql:
+        return _NEVER_NULL[form](converted) if form in _NEVER_NULL else converted
+
+
+def _merged(json: Sql) -> Sql:
+    return json if isinstance(json, _key) else _key(json)  # type: ignore[arg-type]  # `define` returns a class

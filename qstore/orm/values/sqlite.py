@@ -1,0 +1,169 @@
+"""The forms on SQLite, which has JSON only as a text, in which "9" > "10".
+
+A `VALUE` is a number, a text or NULL. A list, an object and a boolean are bytes: their JSON, and `1` or `0`. Unlike
+SQLite's subtype for JSON, that form survives a subquery. SQLite sorts it by value, and computes with its booleans.
+"""
+
+from contextlib import suppress
+from typing import override
+
+from sqlalchemy import JSON
+from sqlalchemy.sql import operators
+from sqlalchemy.types import NullType
+
+from qstore.errors import UndecodablePayload
+from qstore.orm import conversions
+from qstore.orm.functions import Function, Sql, define
+from qstore.orm.paths import is_field
+from qstore.orm.values.database import Database
+from qstore.orm.values.forms import JSON_FORMS, Form
+from qstore.orm.values.places import Place
+from qstore.orm.values.refusals import refuse, refuse_jsonb
+from qstore.serialization.decoding import decode_json
+
+_TRUE = "x'31'"
+_FALSE = "x'30'"
+_LAST = "x'ff'"
+"""Sorts behind each value, and equals no value."""
+
+
+def _define(sql: str) -> Function:
+    return define(NullType(), sql)
+
+
+def _number_in(text: str) -> str:
+    is_number = f"json_type({text}) IN ('integer', 'real')"
+    return f"CASE WHEN json_valid({text}) THEN CASE WHEN {is_number} THEN json_extract({text}, '$') END END"
+
+
+# The arguments of these functions are those of `conversions.Field`.
+_TYPE = "json_type(<0>, <1>)"
+_ITEM = "json_extract(<2>, <1>)"
+_BOOLEANS = f"WHEN 'true' THEN {_TRUE} WHEN 'false' THEN {_FALSE}"
+_value_of_field = _define(
+    f"""CASE {_TYPE} WHEN 'text' THEN {_ITEM} WHEN 'integer' THEN {_ITEM} WHEN 'real' THEN {_ITEM} {_BOOLEANS}
+    WHEN 'array' THEN CAST({_ITEM} AS BLOB) WHEN 'object' THEN CAST({_ITEM} AS BLOB) END"""
+)
+# A whole value stays JSON where SQLite would change it: beyond 64 bits, and in older versions at a NUL.
+_WHOLE = "CAST(<2> AS BLOB)"
+_value_of_document = _define(
+    f"""CASE {_TYPE} WHEN 'object' THEN {_WHOLE} WHEN 'array' THEN {_WHOLE} WHEN 'real' THEN {_ITEM} {_BOOLEANS}
+    WHEN 'integer' THEN CASE typeof({_ITEM}) WHEN 'integer' THEN {_ITEM} ELSE {_WHOLE} END
+    WHEN 'text' THEN CASE instr(<2>, '\\u0000') WHEN 0 THEN {_ITEM} ELSE {_WHOLE} END END"""
+)
+_native_of_json = _define("json_extract(<0>, <1>)")
+_type_of_json = _define(_TYPE)
+_number_of_json = _define(
+    f"""CASE {_TYPE} WHEN 'integer' THEN {_ITEM} WHEN 'real' THEN {_ITEM} WHEN 'true' THEN 1 WHEN 'false' THEN 0
+    WHEN 'text' THEN {_number_in(_ITEM)} END"""
+)
+_with_booleans = _define(
+    f"CASE {_TYPE} WHEN 'true' THEN json('true') WHEN 'false' THEN json('false') ELSE json_quote({_ITEM}) END"
+)
+
+# The argument of these functions is a `VALUE`.
+_BITS = f"WHEN {_TRUE} THEN 1 WHEN {_FALSE} THEN 0"
+_WORDS = f"CASE <0> WHEN {_TRUE} THEN 'true' WHEN {_FALSE} THEN 'false' ELSE CAST(<0> AS TEXT) END"
+_native = _define(f"CASE typeof(<0>) WHEN 'blob' THEN CASE <0> {_BITS} ELSE CAST(<0> AS TEXT) END ELSE <0> END")
+_number = _define(
+    f"CASE typeof(<0>) WHEN 'text' THEN {_number_in('<0>')} WHEN 'blob' THEN CASE <0> {_BITS} END ELSE <0> END"
+)
+_text = _define(_WORDS)
+_truth = _define(f"<0> NOT IN (0, '', {_FALSE}, CAST('[]' AS BLOB), CAST('{{}}' AS BLOB))")
+_json = _define(f"CASE typeof(<0>) WHEN 'blob' THEN json({_WORDS}) ELSE json_quote(<0>) END")
+_sqlalchemy_json = _define("CASE typeof(<0>) WHEN 'blob' THEN json(CAST(<0> AS TEXT)) ELSE json_quote(<0>) END")
+
+_boolean = _define("CASE <0> WHEN 'true' THEN 1 WHEN 'false' THEN 0 WHEN '1' THEN 1 WHEN '0' THEN 0 END")
+_without_null = _define("json(nullif(<0>, 'null'))")
+_or_last = _define(f"coalesce(<0>, {_LAST})")
+_quoted = define(JSON(), "json_quote(<0> || '')")  # the empty text removes the subtype
+_quoted_number = define(JSON(), "json_quote(<0>)")
+_quoted_boolean = define(JSON(), "CASE WHEN <0> THEN 'true' WHEN NOT <0> THEN 'false' END")
+
+
+class Sqlite(Database):
+    """SQLite and turso."""
+
+    accepts_value_for = frozenset(Form) - {*JSON_FORMS, Form.BOOLEAN}
+
+    @override
+    def check(self, place: Place) -> None:
+        if place.form is Form.JSONB:
+            refuse_jsonb()
+        if place.sorter and place.form in JSON_FORMS:
+            refuse(f"beside JSON, SQLite would apply {place.sorter} to the JSON's text, in which 9 is more than 10")
+
+    @override
+    def from_json(self, json: Sql, place: Place) -> Sql:
+        field = conversions.field_of(json)
+        match place.form:
+            case form if form in JSON_FORMS:
+                has_bits = place.form is Form.JSON and is_field(json)
+                result = _with_booleans(*field) if has_bits else json
+                return _without_null(result) if place.is_choice else result
+            case Form.PRESENCE:
+                return _type_of_json(*field)
+            case Form.NUMBER:
+                return _number_of_json(*field)
+            case Form.TEXT if not place.sorter:
+                return conversions.as_text(json)
+            case Form.VALUE | Form.KEY | Form.TRUTH | Form.BOOLEAN:
+                value = _value_of_field if is_field(json) else _value_of_document
+                return self.from_value(value(*field), place)
+        return _from_native(_native_of_json(*field), place)
+
+    @override
+    def from_value(self, value: Sql, place: Place) -> Sql:
+        match place.form:
+            case Form.VALUE | Form.KEY | Form.PRESENCE:
+                return value
+            case Form.ORDER:
+                return _from_native(value, place)
+            case form if form in JSON_FORMS:
+                json = _json(value) if place.form is Form.JSON else _sqlalchemy_json(value)
+                return _without_null(json) if place.is_choice else json
+            case Form.NUMBER:
+                return _number(value)
+            case Form.TEXT if not place.sorter:
+                return _text(value)
+            case Form.BOOLEAN:
+                return _boolean(_text(value))
+            case Form.TRUTH:
+                return _truth(value)
+        return _from_native(_native(value), place)
+
+    @override
+    def to_json(self, plain: Sql, form: Form | None) -> Sql:
+        if form is Form.BOOLEAN:
+            return _quoted_boolean(plain)
+        return _quoted(plain) if form is Form.TEXT else _quoted_number(plain)
+
+    @override
+    def as_key(self, json: Sql, place: Place) -> Sql:
+        return json
+
+    @override
+    def never_null(self, converted: Sql, form: Form) -> Sql:
+        return _or_last(converted)
+
+    @override
+    def fetched(self, value: str) -> str:
+        """The driver fails on a text that is not UTF-8. The result still sorts by value, for ORDER BY with a label."""
+        return f"CASE typeof({value}) WHEN 'text' THEN CAST('''' || {value} AS BLOB) ELSE {value} END"
+
+
+def _from_native(native: Sql, place: Place) -> Sql:
+    """Finish a form that needs no further conversion. Rows without a value come last, unless the query says where."""
+    is_ascending = place.form is Form.ORDER and set(place.modifiers) <= {operators.asc_op}
+    return _or_last(native) if is_ascending or place.form is Form.MEMBER else native
+
+
+def decoded(fetched: object) -> object:
+    """Return the Python value for the result of `Sqlite.fetched`. None if the stored text is not UTF-8."""
+    if not isinstance(fetched, bytes):
+        return fetched
+    if fetched in (b"1", b"0"):
+        return fetched == b"1"
+    with suppress(UnicodeDecodeError, UndecodablePayload):
+        return fetched[1:].decode(errors="surrogatepass") if fetched.startswith(b"'") else decode_json(0, fetched)
+    return None
