@@ -106,6 +106,7 @@ nav:
           - api/errors.md
       - command-line.md
       - size-limits.md
+      - fields.md
       - file-formats.md
       - stored-calls.md
       - sql.md
