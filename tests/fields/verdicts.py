@@ -27,7 +27,10 @@ MAY_BE_REFUSED = {
 """Each other refusal fails the test. Otherwise, refusing all queries would pass it."""
 
 _ADVICE = re.compile(r"\bas_(string|integer|float|numeric|boolean)\b|\bISO\b|\bisoformat\b")
-_NO_FUNCTION_FOR_JSONB = re.compile(r"function \w+\([^)]*jsonb[^)]*\) does not exist")
+_ERRORS_OF_POSTGRESQL = {
+    Trait.FUNCTION_OF_ONE_TYPE: r"function \w+\([^)]*jsonb[^)]*\) does not exist",
+    Trait.SELECTS_UNTYPED_FUNCTION: r"operator does not exist: .*jsonb",  # for the column of a subquery
+}
 _NAMES = {**vars(sa), "marks": marks, "orders": orders, "order": orders.c}
 _NAMES |= {"Decimal": Decimal, "UTC": UTC, "date": date, "datetime": datetime}
 
@@ -52,8 +55,8 @@ class Outcome:
             case Verdict.REFUSED:
                 return not self.query.traits.isdisjoint(MAY_BE_REFUSED[self.query.source.database])
             case Verdict.ERROR:
-                can_lack_function = Trait.FUNCTION_OF_ONE_TYPE in self.query.traits
-                return can_lack_function and _NO_FUNCTION_FOR_JSONB.search(self.detail) is not None
+                patterns = [pattern for trait, pattern in _ERRORS_OF_POSTGRESQL.items() if trait in self.query.traits]
+                return any(re.search(pattern, self.detail) for pattern in patterns)
         return self.verdict is Verdict.RIGHT
 
     def __str__(self) -> str:

@@ -36,9 +36,8 @@ _UNESCAPED = f"json_unquote(regexp_replace(json_quote({{}}), _utf8mb4 x'{_EXTRA_
 
 _equals = define(
     sa.Boolean(),
-    f"""CASE WHEN json_type(<2>) IN ('array', 'object') AND <1> IS NOT NULL
-    THEN json_type(<2>) = json_type(<3>) AND {SAME_TREES.format("<2>", "<3>")}
-    ELSE <0> = <1> AND (<1> IS NULL OR json_type(<3>) NOT IN ('array', 'object') OR <0> IS NULL) END""",
+    f"""CASE <0> = <1> WHEN 1 THEN (json_type(<2>) = 'text') = (json_type(<3>) = 'text')
+    WHEN 0 THEN CASE WHEN substr(<0>, 1, 1) IN ('[', '{{') THEN {SAME_TREES.format("<2>", "<3>")} ELSE 0 END END""",
     "<0> = <1>",
     "json_extract(<4>, '$') = json_extract(<5>, '$')",
     f"""CASE WHEN <5> IS NULL THEN NULL WHEN json_type(<4>) = 'STRING' THEN json_type(<5>) = 'STRING' AND <0> = <1>

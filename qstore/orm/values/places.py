@@ -255,8 +255,14 @@ def _in_write(path: _Path) -> Place:
         written = statements.written_values(statement)
         child = next(element for element in reversed(path.passed) if isinstance(element, sa.ColumnElement))
         columns = [column for column, value in written if unwrapped(value) is unwrapped(child)]
+        # MySQL's upsert compiles a copy of each value.
+        columns = columns or [column for column, value in written if _is_copy(unwrapped(value), unwrapped(child))]
     places = [Place(form_of_type(column.type) or Form.ARGUMENT) for column in columns if column is not None]
     return _agreed(places or [Place(Form.TRUTH)])
+
+
+def _is_copy(value: object, expression: Any) -> bool:
+    return isinstance(value, sa.ClauseElement) and value.compare(expression)
 
 
 def is_listed(ancestors: Sequence[Ancestor]) -> bool:
@@ -274,7 +280,8 @@ def _is_printed(ancestors: Sequence[Ancestor]) -> bool:
     """Whether a number becomes a text further up, as in `concat(field + 1, " items")`."""
     for element, _ in ancestors:
         is_condition = isinstance(element, sa.BinaryExpression) and operators.is_comparison(element.operator)
-        if is_condition or isinstance(element, sa.Select):
+        is_lookup = isinstance(element, sa.Case) and element.value is not None
+        if is_condition or is_lookup or isinstance(element, sa.Select):
             break
         if isinstance(element, sa.ColumnElement) and isinstance(element.type, sa.String):
             return True
