@@ -102,8 +102,8 @@ class Conditions(Expressions):
             is_null = value.evaluate(row) is None
             is_stored_null = is_null and value.field is not None and not value.is_missing(row)
             is_first_item = value.field is not None and value.field.path[-1:] == (0,)
-            if is_null and is_first_item and self.source.database in ("mysql", "mariadb"):
-                raise Undefined  # they take a value that is no list, such as null, for its own first item
+            if is_null and is_first_item and self.source.engine.name != "sqlite":
+                raise Undefined  # the servers take a value that is no list, such as null, for its own first item
             if is_stored_null and self.is_behind_subquery:
                 raise Undefined
             return (is_null and not is_stored_null) == (method == "is_")
@@ -276,8 +276,8 @@ class Conditions(Expressions):
         field = self.term_of(TOP_FIELDS[name])
         detail = Term(f"order.details[{name!r}]", lambda row: row.order["details"][name], can_be_field=True)
         shape = self.chance.randrange(3)
-        if shape < 2:
-            self.traits.add(Trait.IN_WITH_JSON_COLUMN)
+        if shape < 2 or self.is_behind_subquery:
+            self.traits.add(Trait.UNCONVERTED_JSON_COLUMN)
         match shape:
             case 0:
                 items = [detail.evaluate(row) for row in self.source.rows[:3]]

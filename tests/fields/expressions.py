@@ -39,12 +39,6 @@ def subscripts(path: Sequence[str | int]) -> str:
     return "".join(f"[{subscript!r}]" for subscript in path)
 
 
-def _floor_of_sqlalchemy(dividend: int | None, divisor: int | None) -> int:
-    if dividend is None or divisor is None:
-        raise Undefined  # on SQLite, SQLAlchemy's `floor` fails for NULL, also with an ordinary column
-    return dividend // divisor
-
-
 class Expressions(ABC):
     """Generates the values of one statement, and collects their late parameters and their traits.
 
@@ -216,8 +210,8 @@ class Expressions(ABC):
             # These are positive integers, because `//` and `%` are those of SQL unless a field is on the left.
             quantity = Term("order.quantity", lambda row: row.order["quantity"])
             left, right = self.chance.choice([self.row_number, quantity, constant(21)]), field
-            if sign == "//" and left.code != "21":
-                return combined("({} // {})", _floor_of_sqlalchemy, left, right)
+            if sign == "//":  # with a column, SQLAlchemy's `floor` on SQLite fails for NULL, also without a field
+                left = constant(21)
         else:
             left = self.value(kind, depth) if sign == "/" else self.field(kind)
             right = field if field and self.chance.random() < 0.3 else constant(self.chance.choice([2, 4, -4, 0.5]))

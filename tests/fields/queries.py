@@ -15,7 +15,8 @@ class Trait(Enum):
     """Also a sorted union, which can only be sorted by a label."""
     SORTED_BY_FUNCTION = auto()
     """The order depends on a function of fields alone, such as `coalesce`."""
-    IN_WITH_JSON_COLUMN = auto()
+    UNCONVERTED_JSON_COLUMN = auto()
+    """The application's JSON stands in IN with a field, or left of a subquery's column."""
     GREATEST_OF_FIELDS = auto()
     LATE_PARAMETER_FIRST = auto()
     """A parameter without a type stands left of a field."""

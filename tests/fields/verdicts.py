@@ -22,7 +22,7 @@ MAY_BE_REFUSED = {
     "postgresql": _ANYWHERE | {Trait.LATE_PARAMETER_FIRST, Trait.MIN_OR_MAX},
     "mysql": _ON_MYSQL,
     "mariadb": _ON_MYSQL
-    | {Trait.MIN_OR_MAX, Trait.SORTED_BY_LABEL, Trait.SORTED_BY_FUNCTION, Trait.IN_WITH_JSON_COLUMN},
+    | {Trait.MIN_OR_MAX, Trait.SORTED_BY_LABEL, Trait.SORTED_BY_FUNCTION, Trait.UNCONVERTED_JSON_COLUMN},
 }
 """Each other refusal fails the test. Otherwise, refusing all queries would pass it."""
 

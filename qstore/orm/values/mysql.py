@@ -16,7 +16,7 @@ from qstore.orm.mysql import exact, if_matches
 from qstore.orm.values.database import Database
 from qstore.orm.values.forms import JSON_FORMS, Form
 from qstore.orm.values.places import Place
-from qstore.orm.values.refusals import refuse, refuse_jsonb, refuse_parameter
+from qstore.orm.values.refusals import refuse, refuse_jsonb, refuse_parameter, refuse_sorting
 
 _TYPED = "json_extract(<0>, '$')"  # a whole payload is a text
 _NUMBER_OR_BOOLEAN = if_matches(f"json_unquote({_TYPED})", f"{conversions.NUMBER_ON_MYSQL}|true|false")
@@ -80,12 +80,12 @@ class Mysql(Database):
             refuse_jsonb()
         if place.form is Form.UNTYPED:
             refuse("on MySQL and MariaDB, a function without a type, such as lag, would return the field's JSON text")
-        if place.sorter and place.form is not Form.NUMBER and not self._sorts_by_value(place):
-            refuse(f"this database would apply {place.sorter} to the field's text, in which 9 is more than 10")
+        if place.sorters and place.form is not Form.NUMBER and not self._sorts_by_value(place):
+            refuse_sorting(place.sorters)
 
     def _sorts_by_value(self, place: Place) -> bool:
         is_json = place.form in (*JSON_FORMS, Form.KEY, Form.NATIVE)
-        return is_json and place.sorter not in ("least", "greatest")
+        return is_json and {"least", "greatest"}.isdisjoint(place.sorters)
 
     @override
     def from_json(self, json: Sql, place: Place) -> Sql:

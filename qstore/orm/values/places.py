@@ -40,7 +40,7 @@ class Place(NamedTuple):
     form: Form
     is_choice: bool = False
     """Whether the field passes a function such as `coalesce` on its way to what has decided the form."""
-    sorter: str | None = None
+    sorters: tuple[str, ...] = ()
     """What compares the field with other values on that way, such as `max`."""
     modifiers: tuple[Any, ...] = ()
     """The operators of an item of ORDER BY, such as `desc_op`."""
@@ -147,11 +147,11 @@ def _beside_operator(path: _Path) -> Place:
 
 def _compared(op: Any, other: Form | None) -> Place:
     """Return the place of a field that is compared with an expression of a form."""
-    sorter = "a comparison" if op in ORDERING else None
+    sorters = ("a comparison",) if op in ORDERING else ()
     if other is Form.JSON:
-        return Place(Form.COMPARED_JSON, sorter=sorter)
+        return Place(Form.COMPARED_JSON, sorters=sorters)
     if other is Form.VALUE:
-        return Place(Form.MEMBER) if op in IN else Place(Form.NATIVE, sorter=sorter)
+        return Place(Form.MEMBER) if op in IN else Place(Form.NATIVE, sorters=sorters)
     if other is None:
         return Place(Form.NATIVE if op in (*EQUALITY, *ORDERING) else Form.ARGUMENT)
     return Place(other)
@@ -163,7 +163,7 @@ def _in_function(path: _Path) -> Place:
         case sa.Case() if path.is_in(*(condition for condition, _ in parent.whens)):
             return Place(Form.TRUTH) if parent.value is None else _compared(operators.eq, form_of(parent.value))
         case sa.Case() if path.passed[-1] is parent.value:
-            as_result = [_as_choice(path, sorter=None)] if path.is_in(*choices_of(parent)) else []
+            as_result = [_as_choice(path, sorters=())] if path.is_in(*choices_of(parent)) else []
             return _agreed([_compared(operators.eq, form_of(parent.whens[0][0])), *as_result])
         case sa.FunctionFilter() if not path.is_in(parent.func):
             return Place(Form.TRUTH)
@@ -183,20 +183,20 @@ def _in_function(path: _Path) -> Place:
     if form := form_for_function(parent):
         return Place(form)
     if path.is_in(*choices_of(parent)):
-        return _as_choice(path, sorter=name if name in _SORTING_FUNCTIONS else None)
+        return _as_choice(path, sorters=(name,) if name in _SORTING_FUNCTIONS else ())
     return Place(Form.JSON if isinstance(parent.type, sa.JSON) else Form.ARGUMENT)
 
 
-def _as_choice(path: _Path, sorter: str | None) -> Place:
+def _as_choice(path: _Path, sorters: tuple[str, ...]) -> Place:
     """Return the place of a field that can be the result of its parent, as in `coalesce(field, 0)`."""
     form = form_of(path.parent)
     if form in PLAIN:
         return Place(form, is_choice=True)
     place = Place(Form.JSON) if form is Form.JSON else _place(path.up())
     if place.form is Form.ORDER:
-        return Place(Form.KEY, is_choice=True, sorter=sorter or "ORDER BY")
+        return Place(Form.KEY, is_choice=True, sorters=(*sorters, "ORDER BY"))
     form = {Form.VALUE: Form.KEY, Form.MEMBER: Form.NATIVE}.get(place.form, place.form)
-    return Place(form, is_choice=True, sorter=sorter or place.sorter)
+    return Place(form, is_choice=True, sorters=sorters + place.sorters)
 
 
 def _in_order(path: _Path) -> Place:
@@ -239,7 +239,7 @@ def _as_column(path: _Path, select: Any) -> Place:
     if isinstance(column.type, NullType) and is_last_query and not place.is_choice:
         return Place(Form.UNTYPED)
     if getattr(column, "name", None) in set(statements.sorted_names(select)):
-        return place._replace(form=Form.KEY, sorter="ORDER BY")
+        return place._replace(form=Form.KEY, sorters=(*place.sorters, "ORDER BY"))
     return place
 
 

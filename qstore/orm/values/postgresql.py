@@ -11,7 +11,7 @@ from qstore.orm.functions import Sql, define
 from qstore.orm.values.database import Database
 from qstore.orm.values.forms import JSON_FORMS, PLAIN, Form
 from qstore.orm.values.places import Place
-from qstore.orm.values.refusals import refuse, refuse_parameter
+from qstore.orm.values.refusals import refuse, refuse_parameter, refuse_sorting
 
 _key = define(JSON(), "nullif(<0>, 'null')")
 _number = define(NullType(), "coalesce(<0>, CAST(<1> AS integer))")
@@ -43,10 +43,10 @@ class Postgresql(Database):
     def check(self, place: Place) -> None:
         if place.form is Form.PARAMETER:
             refuse_parameter()
-        if place.sorter in ("min", "max") and place.form is not Form.NUMBER:
-            refuse(f"PostgreSQL has no {place.sorter} of JSON")
-        if place.sorter and place.form is Form.TEXT:
-            refuse(f"{place.sorter} would compare texts, in which 9 is more than 10")
+        if {"min", "max"}.intersection(place.sorters) and place.form is not Form.NUMBER:
+            refuse("PostgreSQL has no min or max of JSON")
+        if place.sorters and place.form is Form.TEXT:
+            refuse_sorting(place.sorters)
 
     @override
     def from_json(self, json: Sql, place: Place) -> Sql:

@@ -13,6 +13,11 @@ def refuse(problem: str) -> Never:
     raise InvalidInput("field", f"{problem}. Convert the field with {_CONVERSIONS}")
 
 
+def refuse_sorting(sorters: tuple[str, ...]) -> Never:
+    """Raise the error for functions or clauses, such as `max`, that would not compare a field by its value."""
+    refuse(f"here, the database would apply {' and '.join(sorters)} to the field's text, in which 9 is more than 10")
+
+
 def refuse_parameter() -> Never:
     """Raise the error for `bindparam("name") == field` on a server, which compares only values of one type."""
     refuse("a parameter without a type must stand right of the field. Swap the sides, or give the parameter a type")

@@ -18,7 +18,7 @@ from qstore.orm.paths import is_field
 from qstore.orm.values.database import Database
 from qstore.orm.values.forms import JSON_FORMS, Form
 from qstore.orm.values.places import Place
-from qstore.orm.values.refusals import refuse, refuse_jsonb
+from qstore.orm.values.refusals import refuse_jsonb, refuse_sorting
 from qstore.serialization.decoding import decode_json
 
 _TRUE = "x'31'"
@@ -90,8 +90,8 @@ class Sqlite(Database):
     def check(self, place: Place) -> None:
         if place.form is Form.JSONB:
             refuse_jsonb()
-        if place.sorter and place.form in JSON_FORMS:
-            refuse(f"beside JSON, SQLite would apply {place.sorter} to the JSON's text, in which 9 is more than 10")
+        if place.sorters and place.form in JSON_FORMS:
+            refuse_sorting(place.sorters)
 
     @override
     def from_json(self, json: Sql, place: Place) -> Sql:
@@ -105,7 +105,7 @@ class Sqlite(Database):
                 return _type_of_json(*field)
             case Form.NUMBER:
                 return _number_of_json(*field)
-            case Form.TEXT if not place.sorter:
+            case Form.TEXT if not place.sorters:
                 return conversions.as_text(json)
             case Form.VALUE | Form.KEY | Form.TRUTH | Form.BOOLEAN:
                 value = _value_of_field if is_field(json) else _value_of_document
@@ -124,7 +124,7 @@ class Sqlite(Database):
                 return _without_null(json) if place.is_choice else json
             case Form.NUMBER:
                 return _number(value)
-            case Form.TEXT if not place.sorter:
+            case Form.TEXT if not place.sorters:
                 return _text(value)
             case Form.BOOLEAN:
                 return _boolean(_text(value))
