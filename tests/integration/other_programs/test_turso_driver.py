@@ -141,3 +141,38 @@ def test_disk_errors_have_the_codes_of_sqlite(said: str, code: int) -> None:
         raise error(said)
     assert caught.value.sqlite_errorcode == code
     assert is_commit_outcome_unknown(caught.value) == (code & 0xFF == sqlite3.SQLITE_IOERR)
+
+
+@pytest.mark.parametrize(
+    ("sql", "changed"),
+    [
+        ("UPDATE t SET value = 2", 2),
+        ("UPDATE t SET value = 2 WHERE id = 9", 0),
+        ("WITH new AS (SELECT 3) INSERT INTO t (value) SELECT * FROM new RETURNING id", 1),
+        ("/* only the trigger writes */ DELETE FROM t WHERE id = 1", 1),
+        ("CREATE TABLE copied AS SELECT * FROM t", 0),
+    ],
+)
+def test_total_changes_counts_the_same_rows_as_sqlite3(connection: Connection, sql: str, changed: int) -> None:
+    connection.execute("INSERT INTO t (value) VALUES (1), (1)")
+    connection.execute(
+        "CREATE TRIGGER keep BEFORE DELETE ON t"
+        " BEGIN UPDATE t SET value = 0 WHERE id = old.id; SELECT RAISE(IGNORE); END"
+    )
+    before = connection.total_changes
+    connection.execute(sql)
+    assert connection.total_changes - before == changed
+
+
+def test_total_changes_leaves_out_other_connections(connection: Connection, tmp_path: Path) -> None:
+    with closing(Connection(str(tmp_path / "file.sqlite"))) as other:
+        other.execute("INSERT INTO t (value) VALUES (1)")
+    connection.executemany("INSERT INTO t (value) VALUES (?)", [(2,), (3,)])
+    assert connection.total_changes == 2
+
+
+def test_total_changes_grows_if_a_failed_statement_keeps_a_row(connection: Connection) -> None:
+    connection.execute("BEGIN")
+    with pytest.raises(sqlite3.IntegrityError):
+        connection.execute("INSERT OR FAIL INTO t (id) VALUES (1), (1)")
+    assert connection.total_changes == 1
