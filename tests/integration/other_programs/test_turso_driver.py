@@ -176,3 +176,14 @@ def test_total_changes_grows_if_a_failed_statement_keeps_a_row(connection: Conne
     with pytest.raises(sqlite3.IntegrityError):
         connection.execute("INSERT OR FAIL INTO t (id) VALUES (1), (1)")
     assert connection.total_changes == 1
+
+
+def test_a_transaction_blocks_nobody_before_its_first_statement(connection: Connection, tmp_path: Path) -> None:
+    connection.execute("BEGIN")
+    assert connection.in_transaction
+    with closing(Connection(str(tmp_path / "file.sqlite"))) as other:
+        other.execute("PRAGMA busy_timeout = 0")
+        other.execute("INSERT INTO t (value) VALUES (1)")
+    connection.execute("DELETE FROM t")
+    connection.rollback()
+    assert connection.execute("SELECT value FROM t").fetchall() == [(1,)]
