@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from qstore.backends.database.error_kinds import noting_store_errors
 from qstore.backends.timeouts import READ_SETTINGS, TransactionSettings
-from qstore.backends.writes import Writes
+from qstore.backends.tracking import Writes
 
 
 class Examined(NamedTuple):

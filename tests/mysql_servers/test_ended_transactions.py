@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import steps
-from qstore.backends.mysql.statement_kinds import committing_words, is_write
+from qstore.backends.statement_kinds import classify
 from tests.support import mysql
 
 pytestmark = [pytest.mark.mysql, pytest.mark.slow]
@@ -229,4 +229,5 @@ def test_the_kinds_of_statements():
         "WITH w AS (SELECT 1) DELETE FROM t": (None, True),
         "CALL p()": (None, True),
     }.items():
-        assert (committing_words(statement), is_write(statement)) == expected, statement
+        facts = classify(statement)
+        assert (facts.commits_on_mysql, facts.may_write) == expected, statement

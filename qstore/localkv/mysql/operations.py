@@ -27,6 +27,7 @@ from qstore.common.clock import milliseconds
 from qstore.common.validation import HIGHEST_INTEGER, check_text
 from qstore.errors import StoreBusy, short_repr
 from qstore.formats import LOCALKV
+from qstore.localkv.conditional import conditional
 from qstore.localkv.interface import (
     NO_END,
     NUMBER,
@@ -152,6 +153,7 @@ def put_rows(tx: Transaction, is_v2: bool, rows: Sequence[tuple[str, bytes, int 
     _sweep_if_due(tx, sum(len(value) for _, value, _ in rows), len(rows))
 
 
+@conditional
 def put_if_absent(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -> bool:
     """Insert a key if it does not exist or is expired. Returns whether it was inserted."""
     stored = _lock(tx, is_v2, key)
@@ -161,6 +163,7 @@ def put_if_absent(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int
     return True
 
 
+@conditional
 def put_if_value(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None, expected: bytes) -> bool:
     """Overwrite a key if it is live and has this value. Returns whether it was overwritten."""
     # A driver without the flag FOUND_ROWS would not count a row that stays the same.
@@ -201,6 +204,7 @@ def renew(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int) -> boo
     return True
 
 
+@conditional
 def put_if_version(tx: Transaction, key: str, value: bytes, ttl: int | None, expected: str, until: int | None) -> bool:
     """Overwrite a key if it is live and has this version, unless the time `until` has come."""
     stored = _lock_existing(tx, True, key)
@@ -236,6 +240,7 @@ def _increment_locked(tx: Transaction, is_v2: bool, key: str, by: int, ttl: int 
     return total
 
 
+@conditional
 def delete(tx: Transaction, key: str) -> bool:
     """Delete a key. Returns whether it was live."""
     stored = _lock(tx, has_versions(tx), key)
@@ -243,6 +248,7 @@ def delete(tx: Transaction, key: str) -> bool:
     return stored.is_live
 
 
+@conditional
 def delete_if_value(tx: Transaction, key: str, expected: bytes) -> bool:
     """Delete a key if it is live and has this value. Returns whether it was deleted."""
     stored = _lock_existing(tx, has_versions(tx), key)
@@ -252,6 +258,7 @@ def delete_if_value(tx: Transaction, key: str, expected: bytes) -> bool:
     return True
 
 
+@conditional
 def delete_if_version(tx: Transaction, key: str, expected: str, until: int | None) -> bool:
     """Delete a key on the same condition as `put_if_version`. Returns whether it was deleted."""
     stored = _lock_existing(tx, True, key)
@@ -261,6 +268,7 @@ def delete_if_version(tx: Transaction, key: str, expected: str, until: int | Non
     return True
 
 
+@conditional
 def pop(tx: Transaction, key: str) -> bytes | None:
     """Delete a key. Returns its value if it was live."""
     stored = lock_latest(tx, has_versions(tx), key)
@@ -268,6 +276,7 @@ def pop(tx: Transaction, key: str) -> bytes | None:
     return stored.value if stored.is_live else None
 
 
+@conditional
 def touch(tx: Transaction, is_v2: bool, key: str, ttl: int | None) -> bool:
     """Set the expiry of a key if it is live. Returns whether it was live."""
     stored = lock_latest(tx, is_v2, key)
@@ -278,6 +287,7 @@ def touch(tx: Transaction, is_v2: bool, key: str, ttl: int | None) -> bool:
     return stored.is_live
 
 
+@conditional
 def replace_value(tx: Transaction, is_v2: bool, key: str, value: bytes, expected: bytes) -> bool:
     """As `put_if_value`, but the key keeps its expiry."""
     stored = _lock_existing(tx, is_v2, key)
@@ -287,6 +297,7 @@ def replace_value(tx: Transaction, is_v2: bool, key: str, value: bytes, expected
     return True
 
 
+@conditional
 def delete_many(tx: Transaction, keys: Sequence[str]) -> int:
     """Delete keys. Returns how many of them were live."""
     if not tx.is_own:  # qstore's own transactions lock no gaps

@@ -15,6 +15,7 @@ from operator import attrgetter
 from sqlalchemy import Connection
 
 from qstore.backends.binds import CallerTransaction, write_for
+from qstore.backends.tracking import forgetter_of
 from qstore.calls.deadlines import until_deadline
 from qstore.calls.dependencies import PARKED_FOR, Dependencies
 from qstore.calls.origins import Origins
@@ -47,8 +48,10 @@ def write(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> li
     stores = {tasks: tasks.call_stores(transaction) for tasks in {message.tasks for message in messages}}
     _add_times(stores, messages)
     _drop_foreign_origins(stores, messages)
+    with_keys = [message for message in messages if message.key]
+    can_all_be_skipped = bool(messages) and all(message.key and not message.options.replace for message in messages)
+    note_no_change = forgetter_of(_connection(transaction, messages[0].tasks)) if can_all_be_skipped else None
     try:
-        with_keys = [message for message in messages if message.key]
         for message in sorted(with_keys, key=lambda message: _lock_order(message.tasks, message.key)):
             earlier = deduplication.take_key(stores[message.tasks], message)
             if earlier is None:
@@ -66,19 +69,22 @@ def write(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> li
             stores[message.tasks].localkv.delete(message.key)
         raise
     _record_origins(stores, messages, sent)
+    if note_no_change is not None and not with_taken_key:  # a skipped send has only locked its key
+        note_no_change()
     return [sent[message] for message in messages]
+
+
+def _connection(transaction: CallerTransaction, tasks: TaskQueues) -> Connection:
+    if isinstance(transaction, Connection):
+        return transaction
+    return transaction.connection(bind_arguments={"clause": write_for(tasks.stores.naming)})
 
 
 def _refuse_open_dependencies(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> None:
     for tasks, batch in groupby(messages, attrgetter("tasks")):
         dependencies = {transactions for message in batch for transactions in message.options.after_transactions}
-        if not dependencies:
-            continue
-        if isinstance(transaction, Connection):
-            own = transaction
-        else:
-            own = transaction.connection(bind_arguments={"clause": write_for(tasks.stores.naming)})
-        refuse_open(dependencies, own)
+        if dependencies:
+            refuse_open(dependencies, _connection(transaction, tasks))
 
 
 def _record_origins(

@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from qstore.worker.delivery import Delivery
 from qstore.worker.dispatching.draining import CLAIM_INTERVAL, POLL_INTERVAL
+from qstore.worker.policy import Commits
 from qstore.worker.processor import MessageProcessor
 from qstore.worker.runtime import Runtime
 from qstore.worker.store.consumer import Consumer
@@ -102,7 +103,7 @@ def _is_poison(delivery: Delivery) -> bool:
     max_attempts = delivery.policy.max_attempts or math.inf
     threshold = min(POISON_ATTEMPT, max_attempts)
     # A task with steps is not atomic. `recount_once` can lower its attempt, so that it runs after all.
-    may_run = attempt <= max_attempts or not delivery.policy.atomic
+    may_run = attempt <= max_attempts or delivery.policy.commits is Commits.PLAIN
     if attempt < threshold or not may_run:
         return False
     with suppress(Exception):  # the handler's thread tries again, and reports the error

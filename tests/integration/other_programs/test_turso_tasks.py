@@ -50,6 +50,8 @@ def test_an_async_task_writes_through_its_session(tmp_path: Path) -> None:
     @tasks.task
     async def book(session: AsyncSession) -> None:
         await session.execute(ledger.insert())
+        await session.commit()
+        await session.execute(ledger.insert())
 
     async def count_entries_after_a_call() -> int | None:
         engine = qstore.open_async_engine(f"sqlite+turso:///{tmp_path}/shop.sqlite")
@@ -63,4 +65,4 @@ def test_an_async_task_writes_through_its_session(tmp_path: Path) -> None:
         finally:
             await engine.dispose()
 
-    assert asyncio.run(count_entries_after_a_call()) == 1
+    assert asyncio.run(count_entries_after_a_call()) == 2

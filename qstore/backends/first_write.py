@@ -1,0 +1,57 @@
+"""After a committed write on SQLite, a task takes the write lock only when it writes again."""
+
+from collections.abc import Callable
+from typing import Any
+
+from sqlalchemy import Connection, event
+from sqlalchemy.engine.cursor import FullyBufferedCursorFetchStrategy
+
+from qstore.backends.sqlite.host_transaction import before_locking, is_in_transaction, may_have_write_lock
+from qstore.backends.statement_kinds import Kind, classify
+from qstore.backends.tracking import Writes
+
+
+class FirstWrite:
+    """Lets a new transaction on SQLite read without the write lock, and calls `take_lock` before its first write.
+
+    If the engine has begun a transaction for the reads, that ends first. Any other commit would make the write fail.
+    So would a cursor that the caller still iterates. The rows of each read are therefore fetched at once, as by the
+    drivers of servers, and a streamed read takes the lock.
+    """
+
+    def __init__(self, connection: Connection, take_lock: Callable[[], None]) -> None:
+        self._connection = connection
+        self._take_lock = take_lock
+        self._writes = Writes(connection)
+        if may_have_write_lock(connection):  # the application begins with BEGIN IMMEDIATE
+            take_lock()
+            return
+        before_locking[connection] = self._lock
+        event.listen(connection, "before_cursor_execute", self._before_statement)
+        event.listen(connection, "after_cursor_execute", self._after_statement)
+
+    def end(self) -> None:
+        """Stop waiting for a write."""
+        before_locking.pop(self._connection, None)
+
+    def _before_statement(
+        self, connection: Connection, _cursor: object, statement: str, _parameters: object, context: Any, _many: bool
+    ) -> None:
+        if connection not in before_locking or statement == "BEGIN":  # a store begins a transaction for its reads
+            return
+        is_streamed = context is not None and context.execution_options.get("stream_results", False)
+        facts = classify(statement)
+        if facts.may_write or facts.kind is Kind.SAVEPOINT or is_streamed:
+            self._lock()
+
+    def _after_statement(
+        self, connection: Connection, cursor: Any, _statement: str, _parameters: object, context: Any, _many: bool
+    ) -> None:
+        if connection in before_locking and context is not None and cursor.description is not None:
+            context.cursor_fetch_strategy = FullyBufferedCursorFetchStrategy(cursor)
+
+    def _lock(self) -> None:
+        self.end()
+        if is_in_transaction(self._connection) and not self._writes.exist():
+            self._connection.exec_driver_sql("COMMIT")
+        self._take_lock()
