@@ -186,15 +186,18 @@ def forgetter_of(connection: Connection) -> Callable[[], None]:
 
 
 class Writes:
-    """Whether a transaction has written. Create the object when the transaction begins."""
+    """Whether a transaction has written. Create the object when the transaction begins.
+
+    With `since_start`, it counts from the creation of the connection's tracker instead.
+    """
 
     condition = HAS_WRITTEN
     """The SQL with which PostgreSQL answers `exist`."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, *, since_start: bool = False) -> None:
         self.connection = connection
         self.tracker = tracker_of(connection)
-        self._earlier: int | None = self.tracker.writes(connection)
+        self._earlier: int | None = 0 if since_start else self.tracker.writes(connection)
 
     def assume(self) -> None:
         """Note that the transaction began before this object was created, so it may already have written."""

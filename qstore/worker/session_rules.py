@@ -73,11 +73,11 @@ class SessionRules:
         if self.refusal is not None:
             raise self.refusal
 
-    def start_task(self) -> None:
+    def start_task(self, *, is_session_used: bool) -> None:
         """Called just before the task. The changes until now are those of `around` and of middleware."""
         self.is_in_task = True
-        self.restart()
-        if self._session.in_transaction():
+        if is_session_used:
+            self.restart()
             self._objects_of_around = _changed_objects(self._session)
         if self._objects_of_around:
             event.listen(self._session, "before_flush", self._before_flush)
@@ -119,16 +119,20 @@ class SessionRules:
         self._objects_of_around = ()
 
     def guard(self, connection: Connection) -> None:
-        """Refuse each end of a connection's open transaction that does not come from the session."""
-        tracker_of(connection).on_end = self._refuse_end
+        """Refuse `commit` and `rollback` of a connection. The session calls those of its transaction instead."""
         vars(connection).update(commit=self._refuse_end, rollback=self._refuse_end)
 
     def _refuse_end(self) -> NoReturn:
         self.refuse(ENDED_WITHOUT_SESSION)
 
+    def note_end(self) -> None:
+        """Serves as `Tracker.on_end`. After the task, the worker must still be able to roll back."""
+        if self.is_in_task:
+            self._refuse_end()
+
 
 def unguard(connection: Connection) -> None:
-    """Undo `SessionRules.guard`."""
+    """Allow each end of a connection's transaction again."""
     tracker_of(connection).on_end = None
     vars(connection).pop("commit", None)
     vars(connection).pop("rollback", None)

@@ -297,7 +297,7 @@ def test_flask_rows_are_committed_or_reported(site, atomic, habit, caplog):
     write.send_many(site.engine, [{"id": id} for id in range(len(actions))])
     drain_flask(site)
     dead = {it.arguments["id"]: "uncommitted changes" in it.error for it in site.tasks.find(site.engine, state="dead")}
-    is_kept = habit == ("remove last" if atomic else "remove first")
+    is_kept = habit == "remove first"
     is_dropped = habit == "remove last" and not atomic
     assert site.notes() == ([0, 1, 2] if is_kept else [0])
     assert dead == ({} if is_kept or is_dropped else {1: True, 2: True})

@@ -9,7 +9,17 @@ from tests.sessions.setups import Setup
 
 
 def is_accepted(setup: Setup, plain: PlainRun) -> bool:
-    return _closes_after_only_a_functions_write(plain) or _commits_only_a_functions_write_under_around(setup, plain)
+    return (
+        _closes_after_only_a_functions_write(plain)
+        or _commits_only_a_functions_write_under_around(setup, plain)
+        or _fails_after_committing_only_the_object_of_around(setup, plain)
+    )
+
+
+def _fails_after_committing_only_the_object_of_around(setup: Setup, plain: PlainRun) -> bool:
+    """An unflushed object of `around` counts as the task's write, so the call is not retried."""
+    has_committed_nothing = bool(plain.commits) and not plain.final
+    return setup.name == "around-adds" and plain.ending is Ending.FAILS and has_committed_nothing
 
 
 def _closes_after_only_a_functions_write(plain: PlainRun) -> bool:

@@ -26,9 +26,12 @@ class Setup:
     around_writes: bool = False
 
     def shows_commits(self, database: Database) -> bool:
-        """Whether another connection can look after each commit. On turso, it would wait for one that is held back."""
-        may_hold_commits = self.is_atomic or self.around is not None
-        return not self.in_drain and not (may_hold_commits and database.name == "turso")
+        """Whether another connection can look after each commit.
+
+        On turso, it would wait for a commit that is held back, or for an async worker whose event loop it blocks.
+        """
+        would_wait_on_turso = self.is_atomic or self.is_async or self.around is not None
+        return not self.in_drain and not (would_wait_on_turso and database.name == "turso")
 
     def features(self, database: Database) -> set[str]:
         return database.features | {"scoped session"} if self.is_scoped else database.features

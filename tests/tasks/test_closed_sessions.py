@@ -130,7 +130,8 @@ def test_a_task_is_warned_only_if_its_close_drops_calls(each_app: Application, w
 
     work.send_many(app.engine, [{"fails": True}, {"fails": False}])
     app.drain()
-    assert (warned(), app.calls) == (([], ["closed"]) if atomic else (["closed"], []))
+    assert (warned(), app.calls) == ([] if atomic else ["closed"], [])
+    assert ("uncommitted changes" in str(app.reasons())) == atomic
 
 
 def test_a_session_that_is_closed_in_an_error_handler_warns(app, caplog):

@@ -15,6 +15,7 @@ import qstore
 from qstore.calls.commit_marks import INTERRUPTED
 from qstore.queues.reasons import COMMITS_STORED, LONGEST_REASON
 from qstore.worker.commit_rules import IDENTITY_ENDED, NO_MARK, USED_AFTER_AROUND
+from qstore.worker.session_rules import CLOSED_BY_TASK
 from tests.support.application import BOTH_KINDS, Note, message, new_base, notes_in, only_sqlite, refusing
 from tests.support.conditions import wait_until
 from tests.support.database_errors import fail
@@ -167,11 +168,6 @@ def add_and_commit(session):
     session.commit()
 
 
-def add_and_close(session):
-    add(session)
-    session.close()
-
-
 def add_in_savepoint(session):
     with session.begin_nested():
         add(session)
@@ -182,7 +178,7 @@ def executing(statement):
 
 
 LATE_WRITES = [
-    *(add, change, add_and_commit, add_and_close, add_in_savepoint),
+    *(add, change, add_and_commit, add_in_savepoint),
     executing(insert(Note).values(text="late")),
     executing(update(Note).values(text="late")),
     executing(text("/* text */ update notes set text = 'late'")),
@@ -211,7 +207,7 @@ def test_a_write_after_the_commit_is_stored_with_the_ack(each_app, write):
 @mysql_in_ci("each_app")
 @pytest.mark.parametrize(
     ("write", "notes"),
-    [(add_and_commit, ["mailed", "late"]), (add_and_close, ["mailed"]), (add_in_savepoint, ["mailed"])],
+    [(add_and_commit, ["mailed", "late"]), (add_in_savepoint, ["mailed"])],
 )
 def test_an_error_undoes_what_has_followed_the_last_commit(each_app, write, notes):
     def write_and_fail(session):
@@ -222,19 +218,6 @@ def test_an_error_undoes_what_has_followed_the_last_commit(each_app, write, note
     assert after_drain(each_app, mail)["notes"] == notes
     assert state_after_worker(each_app, mail) == "dead"
     assert each_app.notes() == notes
-
-
-@mysql_in_ci("app")
-def test_a_commit_includes_what_close_has_kept(app):
-    def close_and_commit(session):
-        close(session)
-        session.rollback()
-        session.commit()
-
-    mail = define(app, close_and_commit)
-    assert after_drain(app, mail)["notes"] == ["mailed"]
-    assert state_after_worker(app, mail) == "dead"
-    assert app.notes() == ["mailed"]
 
 
 @mysql_in_ci("each_app")
@@ -374,16 +357,15 @@ def test_a_write_in_another_database_counts(app, tmp_path):
     archive.dispose()
 
 
-def test_a_commit_counts_what_close_has_stored_in_another_database(app, tmp_path):
+def test_a_close_with_changes_in_another_database_is_refused(app, tmp_path):
     archive = create_engine(f"sqlite:///{tmp_path}/archive.sqlite")
     Note.metadata.create_all(archive)
     app.sessions = sessionmaker(app.engine, binds={Note: archive})
 
-    def close_and_commit(session):
-        close(session)
-        session.commit()
-
-    assert state_after_worker(app, define(app, close_and_commit)) == "dead"
+    assert state_after_worker(app, define(app, close)) == "dead"
+    assert app.reasons() == [CLOSED_BY_TASK]
+    with Session(archive) as session:
+        assert notes_in(session) == []
     archive.dispose()
 
 
@@ -470,7 +452,7 @@ def test_a_commit_of_only_a_deferred_send_counts(app):
     assert app.calls == ["run", "sent"]
 
 
-@pytest.mark.parametrize("work", [flush, savepoint, close, commit_after_rollback, commit_of_read])
+@pytest.mark.parametrize("work", [flush, savepoint, commit_after_rollback, commit_of_read])
 def test_a_task_that_has_committed_no_write_can_write_and_is_retried(app, work):
     def write_and_fail(session):
         add(session)
@@ -912,7 +894,7 @@ def audited(request, app):
     return {}
 
 
-@pytest.mark.parametrize("work", [flush, close, commit_of_read, commit_after_rollback])
+@pytest.mark.parametrize("work", [flush, commit_of_read, commit_after_rollback])
 def test_commits_of_around_and_middleware_are_held_until_the_task_commits_a_write(app, audited, work):
     mail = define(app, work)
     drained = after_drain(app, mail, **audited)

@@ -81,6 +81,7 @@ def closes(session: Session) -> None:
     for number in (1, 2):
         with session:
             add(session, number)
+            session.commit()
         with suppress(LookupError), session:
             add(session, 3)
             session.flush()
@@ -265,6 +266,7 @@ def test_an_async_handler_can_use_a_scoped_session_and_close_it(own_shop: Shop) 
                     raise LookupError
             async with session:
                 session.add(Effect(message=2))
+                await session.commit()
             fail_once(lambda _: None, session, message)
 
         try:
@@ -293,3 +295,16 @@ def test_a_connection_that_the_server_has_ended_is_a_failed_attempt(
         shop.send("a")
         assert shop.worker(handle, max_attempts=2, retry_delay=lambda _: 0).drain() == 1
         assert attempts == [1, 2]
+
+
+def test_a_handler_that_closes_its_session_with_changes_is_not_advised_to_commit(file_shop: Shop) -> None:
+    def handle(session: Session, _message: Any) -> None:
+        with session:
+            add(session, 1)
+
+    file_shop.send("a")
+    file_shop.worker(handle).drain()
+    [dead_letter] = file_shop.dead_letters()
+    assert "uncommitted changes" in str(dead_letter)
+    assert "commit()" not in str(dead_letter)
+    assert file_shop.effects() == []
