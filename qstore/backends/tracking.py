@@ -3,8 +3,8 @@
 | question | who asks | how it differs |
 |---|---|---|
 | `Writes.exist` | a commit, for the mark | The database answers, so functions count, and on PostgreSQL row locks. |
-| `Mark.has_later_writes` | kept locks, `around` | It needs no statement, and errs towards yes: nothing is taken back. |
-| `Mark.has_later_changes` | `close()` | It counts only what a rollback would drop, so that a refusal is never idle. |
+| `Mark.has_later_writes` | kept locks | It needs no statement, and errs towards yes: nothing is taken back. |
+| `Mark.has_later_changes` | `close()`, `around` | It counts only what a rollback would drop, so no refusal is idle. |
 | `Tracker.has_only_read` | the ack | It is for a lost connection, whose database cannot answer. |
 
 Whether a connection has SQLite's write lock is a further question, which `host_transaction` answers.

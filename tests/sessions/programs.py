@@ -13,6 +13,8 @@ from tests.sessions.operations import (
     insert_row,
     reset,
     retry,
+    rollback,
+    update_no_row,
     with_block_fails,
     with_block_reads,
     write_and_commit_in_stream,
@@ -25,6 +27,8 @@ LONGEST_MIDDLE = 6
 IN_EACH_SETUP: list[Program] = [
     (add, commit, fail),
     (add, with_block_reads),
+    (with_block_reads, add),
+    (rollback, update_no_row, commit, insert_row),
     (insert_row, reset),
     (with_block_fails, close),
     (insert_row, commit_connection),

@@ -127,12 +127,15 @@ def _of_refusal_after_around(setup: Setup, plain: PlainRun, task: TaskRun) -> It
 def _may_have_committed_a_write(task: TaskRun) -> bool:
     harmless = {Kind.READ} if task.database.name == "mysql" else {Kind.READ, Kind.NO_ROW}
     has_written = False
+    is_kept = False  # a close keeps the database's transaction, in which a rollback then ends only a savepoint
     for operation in task.program[: task.place + 1]:
         has_written = has_written or operation.kind not in harmless
         if operation.commits and has_written:
             return True
         if operation.rolls_back:
-            has_written = False
+            has_written = has_written and is_kept
+        elif operation.ends_transaction:
+            is_kept = not operation.commits
     return False
 
 
