@@ -334,6 +334,21 @@ def test_flask_view_is_warned_of_a_lost_send_unless_it_fails(site, caplog, monke
         assert caplog.text.count("the call of deliver") == divisor
 
 
+def test_a_drained_task_keeps_its_changes_beside_an_application_context_of_its_own(site):
+    session = site.db.session
+
+    @site.tasks.task(atomic=True)
+    def write():
+        session.add(site.Note(id=1))
+        with site.app.app_context():
+            session.get(site.Note, 2)
+
+    with site.app.app_context():
+        write.send(session)
+        assert site.tasks.drain(session) == 1
+        assert session.get(site.Note, 1) is not None
+
+
 @pytest.mark.parametrize("atomic", [True, False])
 def test_a_test_keeps_its_flask_session_if_a_drained_task_removes_it(site, atomic):
     session = site.db.session
