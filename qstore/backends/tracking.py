@@ -2,9 +2,9 @@
 
 | question | who asks | how it differs |
 |---|---|---|
-| `Writes.exist` | a commit, for the mark | The database answers, so functions count, and on PostgreSQL row locks. |
-| `Mark.has_later_writes` | kept locks | It needs no statement, and errs towards yes: nothing is taken back. |
-| `Mark.has_later_changes` | `close()`, `around` | It counts only what a rollback would drop, so no refusal is idle. |
+| `Writes.exist` | a commit | The database answers, so functions count, and on PostgreSQL row locks. |
+| `Baseline.has_later_writes` | kept locks | It needs no statement, and errs towards yes: nothing is taken back. |
+| `Baseline.has_later_changes` | `close()`, `around` | It counts only what a rollback would drop. |
 | `Tracker.has_only_read` | the ack | It is for a lost connection, whose database cannot answer. |
 
 Whether a connection has SQLite's write lock is a further question, which `host_transaction` answers.
@@ -126,14 +126,14 @@ class Tracker(Observer):
             self._count_statement(connection, facts, result)
         if result is None:
             return
+        if result.cursor is not None:
+            self._note_result(connection, facts, result)
         if earlier is not None:
             self._correct_driver(connection, facts, earlier)
         if facts.kind is Kind.TEMPORARY_TABLE:
             self._temporary_tables |= {facts.name}
         elif facts.kind in SAVEPOINTS:
             self._note_savepoint(connection, facts)
-        elif result.cursor is not None:
-            self._note_result(connection, result)
 
     def _count_statement(self, connection: Connection, facts: Classified, result: CursorResult[Any] | None) -> None:
         """Count a write on a server."""
@@ -163,10 +163,12 @@ class Tracker(Observer):
             changes, self._open_results = self._savepoints[facts.name]  # PostgreSQL has closed the later cursors
             self.forget_changes(connection, changes)
 
-    def _note_result(self, connection: Connection, result: CursorResult[Any]) -> None:
+    def _note_result(self, connection: Connection, facts: Classified, result: CursorResult[Any]) -> None:
         """Remember a result whose rows are still in the database. SQLite's sync driver always leaves them there."""
         is_lazy = self._is_sqlite and not connection.dialect.is_async
-        if is_lazy or result.context.execution_options.get("stream_results"):
+        if is_lazy and facts.may_write:  # it counts the rows of RETURNING only when the last one is fetched
+            OpenCursor(result).fetch_rest()
+        elif is_lazy or result.context.execution_options.get("stream_results"):
             held = [known for known in self._open_results if known.cursor() is not None]
             self._open_results = (*held, _OpenResult(ref(OpenCursor(result)), connection.get_transaction()))
 
@@ -223,7 +225,7 @@ class SavepointWrites(Writes):
             self.condition = f"(({_COUNT_IDS}) > {earlier_ids:d} OR {_HAS_FOREIGN_WRITE})"
 
 
-class Mark:
+class Baseline:
     """A moment in the work of some connections. One that is opened later must get its tracker at once."""
 
     def __init__(self, connections: Iterable[Connection] = ()) -> None:

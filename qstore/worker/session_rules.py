@@ -1,4 +1,4 @@
-"""What an atomic task or handler must not do with its session, in a worker and in `tasks.drain`.
+"""What a task or handler without `atomic=False` must not do with its session, in a worker and in `tasks.drain`.
 
 It must not close the session with uncommitted changes. SQLAlchemy would drop them, but a task needs no commit, so
 qstore cannot know whether the task wants them. And it must not end its transaction without the session, because that
@@ -14,7 +14,7 @@ from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session
 
 from qstore.backends import commit_writes
-from qstore.backends.tracking import Mark, tracker_of
+from qstore.backends.tracking import Baseline, tracker_of
 from qstore.queues.reasons import with_advice
 
 CLOSED_BY_TASK = (
@@ -28,8 +28,8 @@ CLOSED_BY_HANDLER = (
 )
 
 ENDED_WITHOUT_SESSION = (
-    "the task or handler has ended its transaction without its session, as by connection().commit() or executescript()."
-    " Call commit() or rollback() of the session, or pass atomic=False"
+    "the task or handler has ended its transaction without its session, as by connection().commit(), executescript(),"
+    " or a `with` block of the connection. Use only the session's commit() and rollback(), or pass atomic=False"
 )
 
 CLOSING_METHODS = ("close", "reset")
@@ -50,7 +50,7 @@ class SessionRules:
     """Why the message is dead, even if the task has caught that error."""
     is_in_task = False
     """False while `around`, middleware or the worker has the session."""
-    _start = Mark()
+    _start = Baseline()
     """Since then, the changes are the task's own and uncommitted."""
     _earlier_deferred = 0
     _objects_of_around: Collection[int] = ()
@@ -94,7 +94,7 @@ class SessionRules:
 
     def restart(self) -> None:
         """Note that the changes until now are committed, rolled back, or not the task's."""
-        self._start = Mark(self._connections())
+        self._start = Baseline(self._connections())
         self._earlier_deferred = commit_writes.count(self._session)
         self._objects_of_around = ()
 

@@ -83,6 +83,17 @@ def test_a_refusal_that_the_task_catches_still_makes_the_call_dead(app):
     assert app.reasons() == [CLOSED_BY_TASK]
 
 
+@only_sqlite
+def test_a_close_is_refused_after_a_write_whose_returned_rows_are_partly_read(app):
+    def work(session):
+        with session:
+            result = session.execute(text("INSERT INTO notes (text) VALUES ('a'), ('b'), ('c') RETURNING text"))
+            result.fetchone()
+
+    assert state_after(app, work) == "dead"
+    assert app.notes() == []
+
+
 @mysql_in_ci("app")
 def test_a_task_can_close_its_session_after_writes_whose_conditions_are_unmet(app):
     app.tasks.localkv(app.engine).put("done", b"yes")
