@@ -3,12 +3,13 @@
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 from pydantic import BaseModel
 from sqlalchemy import MetaData
 
 from qstore.backends import commit_writes, savepoints
+from qstore.backends.database.transaction import max_payload_of
 from qstore.common.validation import check_int
 from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
 from qstore.formats.naming import Naming
@@ -54,7 +55,8 @@ def mount(
         queues: The names of localqueues, each with tables of its own. A name has up to 20 lower-case ASCII letters,
             digits and underscores, and begins with a letter. The prefix and a name together can have 29 characters.
         ordered_queues: The names of transports, with the same rules as `queues`.
-        max_payload: How many bytes a payload can have in the localqueues of this call. By default, 65,536.
+        max_payload: How many bytes a payload can have in the localqueues of this call. By default, 64 KiB, or
+            2 MiB in a queue of `Tasks`.
         formats: `["localkv.v2"]` creates the localkv in this format, and gives `KvEntry` the column `version`. For an
             existing localkv, autogenerate proposes the conversion. `create_all` never converts it, and until it is
             converted, a query for `version` or for whole entries fails. Repositories always use the format that the
@@ -145,6 +147,16 @@ def add_tables(
     if "alembic" in sys.modules:  # perhaps an Alembic command has imported the application's models
         autogenerate.register()
     return mounted
+
+
+def set_default_payload(mounted: MountedStores, queues: Iterable[str], limit: int) -> None:
+    """Give named localqueues a payload limit. The `max_payload` of an earlier or a later `mount` overrides it."""
+    metadata = cast("MetaData", mounted.naming.metadata)
+    defaults = metadata.info.setdefault("qstore_default_payloads", {})
+    for name in queues:
+        context = mounted._contexts[LOCALQUEUE.name, name]
+        defaults[context.naming.prefix] = limit
+        context.max_payload = max_payload_of(context.naming)
 
 
 def _set_max_payload(mounted: MountedStores, metadata: MetaData, namings: list[Naming], max_payload: int) -> None:

@@ -196,18 +196,18 @@ def test_a_message_without_a_kind_is_a_dead_letter_at_once(each_app: Application
 
 def test_max_payload_allows_larger_arguments(app: Application) -> None:
     with pytest.raises(qstore.PayloadTooLarge):
-        app.recorder().send(app.engine, "x" * 200_000)
+        app.recorder().send(app.engine, "x" * 2**21)
     base = new_base()
-    tasks = qstore.Tasks(base, prefix="large_", max_payload=300_000)
+    tasks = qstore.Tasks(base, prefix="large_", max_payload=2**22)
     base.metadata.create_all(app.engine)
 
     @tasks.task
     def measure(text: str) -> None:
         app.calls.append(len(text))
 
-    measure.send(app.engine, "x" * 200_000)
+    measure.send(app.engine, "x" * 2**21)
     tasks.worker(app.sessions).drain()
-    assert app.calls == [200_000]
+    assert app.calls == [2**21]
 
 
 @no_statements

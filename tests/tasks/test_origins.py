@@ -80,9 +80,10 @@ def test_a_duplicate_is_listed_and_keeps_its_sender(app):
 @pytest.mark.parametrize("options", [{}, {"unique": "key", "replace": True}])
 def test_the_sender_does_not_count_for_the_size_limit(app, options):
     child = app.recorder(queue="reports").options(**options)
+    nearly_the_limit = 2**21 - 16
     with pytest.raises(qstore.PayloadTooLarge) as refused:
-        child.send(app.engine, "x" * 65_520)
-    largest = "x" * (65_520 - refused.value.size + refused.value.limit)
+        child.send(app.engine, "x" * nearly_the_limit)
+    largest = "x" * (nearly_the_limit - refused.value.size + refused.value.limit)
 
     @app.task()
     def parent(session: Session) -> None:

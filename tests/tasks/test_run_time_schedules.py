@@ -318,7 +318,7 @@ def test_arguments_that_no_longer_fit_are_sent(app):
 
 def test_a_tick_that_cannot_be_sent_is_logged_stays_due_and_holds_back_no_other(app, caplog):
     record, localkv = app.recorder(queue="orders"), app.tasks.localkv(app.engine)
-    for key, value in {"large": "x" * 70_000, "malformed": 1, "sound": 2}.items():
+    for key, value in {"large": "x" * 2**21, "malformed": 1, "sound": 2}.items():
         record.schedule(app.engine, key, every=60, arguments={"value": value})
     localkv.put("qstore:scheduled:record:malformed", b"[")
     (second := app.next_release()).recorder()

@@ -68,7 +68,7 @@ def test_it_takes_each_kind_of_session(each_database: Application) -> None:
 def test_the_arguments_are_checked_and_encoded_at_once(app: Application) -> None:
     record, changing = app.recorder(), [1]
     with app.sessions.begin() as session:
-        for refused in (object(), "x" * 70_000):
+        for refused in (object(), "x" * 2**21):
             with pytest.raises(qstore.InvalidInput):
                 record.send_on_commit(session, refused)
         with pytest.raises(qstore.InvalidInput, match="group"):

@@ -37,7 +37,7 @@ def test_the_send_happens_and_returns_its_result(each_database: Application) -> 
 
     def work(engine: Any) -> Any:
         with pytest.raises(qstore.PayloadTooLarge):
-            record.send(engine, "x" * 70_000)
+            record.send(engine, "x" * 2**21)
         return [record.send(engine), record.send(async_sessionmaker(engine)), *record.send_many(engine, [{}])]
 
     sent = run_in_worker(app, work)

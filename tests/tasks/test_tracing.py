@@ -183,7 +183,7 @@ def test_a_run_after_a_sleep_or_a_dependency_begins_a_trace_of_its_own(app):
 def test_a_failed_send_has_the_type_of_its_error(app):
     spans = Spans(app)
     with pytest.raises(qstore.PayloadTooLarge):
-        app.recorder().send(app.engine, "x" * 100_000)
+        app.recorder().send(app.engine, "x" * 2**21)
     [send] = spans.named("send default")
     assert send.status.status_code == StatusCode.ERROR
     assert send.attributes["error.type"] == "PayloadTooLarge"

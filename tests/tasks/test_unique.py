@@ -195,7 +195,7 @@ def test_a_refused_send_takes_no_key(each_database: Application, period: int | N
     app = each_database
     once = app.recorder().options(unique="key", unique_for=period)
     with app.sessions.begin() as session:
-        for refused in (object(), "x" * 70_000):
+        for refused in (object(), "x" * 2**21):
             with pytest.raises(qstore.InvalidInput):
                 once.send(session, refused)
     assert app.stored_keys() == []

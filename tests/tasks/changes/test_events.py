@@ -88,7 +88,7 @@ def test_parameters_get_the_stored_values_in_an_ordinary_message(shop):
     assert by_change.payload == by_hand.payload
 
 
-@pytest.mark.parametrize("values", [{"tags": [1]}, {"tags": ["x" * 70_000]}], ids=["type", "size"])
+@pytest.mark.parametrize("values", [{"tags": [1]}, {"tags": ["x" * 2**21]}], ids=["type", "size"])
 @in_shop
 def test_a_value_that_does_not_fit_fails_each_commit(shop, values):
     def read(state: str, tags: list[str]) -> None: ...

@@ -1,0 +1,68 @@
+"""A call in an ordinary queue can have 2 MiB."""
+
+import pytest
+from sqlalchemy import MetaData
+from sqlalchemy.orm import Session
+
+import qstore
+from tests.support.application import Application, Note, message, only_sqlite
+
+LIMIT = 2 * 2**20
+UPLOAD = "x" * (LIMIT - 100)
+"""Leaves room for the other fields of a message."""
+
+
+def test_a_large_call_is_retried_and_keeps_its_argument_when_it_dies_after_a_commit(each_app: Application) -> None:
+    app = each_app
+
+    @app.task(retry_delay=0)
+    def store(session: Session, text: str) -> None:
+        app.calls.append(len(text))
+        if message().attempt > 1:
+            session.add(Note(text="stored"))
+            session.commit()
+        raise ConnectionError
+
+    call = store.send(app.engine, UPLOAD)
+    app.drain()
+
+    status = app.tasks.status(app.engine, call)
+    assert status is not None
+    assert app.calls == [len(UPLOAD)] * 2
+    assert app.notes() == ["stored"]
+    assert status.state == "dead"
+    assert len((status.arguments or {})["text"]) == len(UPLOAD)
+
+
+@only_sqlite
+def test_a_larger_call_is_refused(app: Application) -> None:
+    record = app.recorder()
+
+    with pytest.raises(qstore.PayloadTooLarge, match="2,097,152"):
+        record.send(app.engine, "x" * LIMIT)
+    with app.sessions() as session, pytest.raises(qstore.PayloadTooLarge, match="2,097,152"):
+        record.send_on_commit(session, "x" * LIMIT)
+
+
+@only_sqlite
+@pytest.mark.parametrize("is_mounted_first", [True, False])
+def test_a_queue_keeps_the_limit_of_its_own_mount(app: Application, is_mounted_first: bool) -> None:
+    metadata = MetaData()
+    if is_mounted_first:
+        qstore.mount(metadata, queues=["default"], max_payload=1000)
+    app.tasks = qstore.Tasks(metadata, queues=["default", "reports"])
+    if not is_mounted_first:
+        qstore.mount(metadata, queues=["default"], max_payload=1000)
+
+    with pytest.raises(qstore.PayloadTooLarge, match="1,000"):
+        app.recorder().send(app.engine, "x" * 1000)
+    app.recorder(name="report", queue="reports").send(app.engine, UPLOAD)
+
+
+@only_sqlite
+def test_a_plain_queue_beside_the_tasks_keeps_64_kib(app: Application) -> None:
+    stores = qstore.mount(app.base, queues=["mails"])
+    app.base.metadata.create_all(app.engine)
+
+    with pytest.raises(qstore.PayloadTooLarge, match="65,536"):
+        stores.localqueue(app.engine, name="mails").send("x" * 65_537)
