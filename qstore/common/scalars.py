@@ -1,6 +1,14 @@
-"""Converts numpy's scalars, as data frames return them, without importing numpy."""
+"""Converts values that stand for a plain one: members of enums, and numpy's scalars, without importing numpy."""
 
-from typing import Any
+from typing import Any, cast
+
+
+def plain_text[T](value: T) -> T:
+    """Convert a text of any subclass to a plain `str`. Return any other value unchanged.
+
+    Drivers, `repr` and f-strings turn a member of an enum into its name, and not into its value.
+    """
+    return cast(T, str.__str__(value)) if isinstance(value, str) else value
 
 
 def plain_number(value: Any) -> Any:

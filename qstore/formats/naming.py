@@ -7,6 +7,7 @@ from typing import Any
 
 from sqlalchemy import MetaData
 
+from qstore.common.scalars import plain_text
 from qstore.errors import InvalidInput, InvalidType, short_repr
 
 MYSQL = ("mysql", "mariadb")
@@ -66,6 +67,7 @@ class Naming:
                     name,
                     f"expected ASCII letters, digits and underscores ({pattern.pattern}), found {short_repr(value)}",
                 )
+            object.__setattr__(self, name, plain_text(value))
 
     @property
     def native(self) -> bool:
@@ -93,7 +95,7 @@ class Naming:
         Raises:
             InvalidInput: The name is invalid, or the prefix and the name together have more than 29 characters.
         """
-        check_queue_name("name", name)
+        name = check_queue_name("name", name)
         prefix = None if self.prefix is None else f"{self.prefix}{name}_"
         if prefix is not None and len(prefix) > _LONGEST_PREFIX:
             raise InvalidInput(
@@ -173,7 +175,7 @@ def check_queue_name(field: str, name: str) -> str:
             "expected the name of a queue: a lower-case ASCII letter, and then up to 19 such letters, digits and"
             f" underscores ({QUEUE_NAME.pattern}), found {short_repr(name)}",
         )
-    return name
+    return plain_text(name)
 
 
 def default_naming(dialect: str, queue: str | None = None) -> Naming:
