@@ -5,6 +5,8 @@ from sqlalchemy import MetaData
 from sqlalchemy.orm import Session
 
 import qstore
+from qstore.calls.schedules.keys import ScheduleId
+from qstore.calls.schedules.running import run_now
 from tests.support.application import Application, Note, message, only_sqlite
 
 LIMIT = 2 * 2**20
@@ -66,3 +68,14 @@ def test_a_plain_queue_beside_the_tasks_keeps_64_kib(app: Application) -> None:
 
     with pytest.raises(qstore.PayloadTooLarge, match="65,536"):
         stores.localqueue(app.engine, name="mails").send("x" * 65_537)
+
+
+@only_sqlite
+def test_a_tool_runs_a_schedule_with_a_large_argument(app: Application) -> None:
+    app.recorder().schedule(app.engine, "ada", every=60, arguments={"value": "x" * 100_000})
+
+    with qstore.open_view(app.engine) as view:
+        [queue] = [place for place in view.places if place.name == "default"]
+        run_now(app.engine, queue, ScheduleId("record", "ada"))
+
+    assert len(app.waiting()) == 1
