@@ -102,3 +102,25 @@ def test_the_keys_are_sorted_by_the_send_of_their_first_call(empty_engine, monke
         assert customers_on(visit(page.link("Show more"))) == ["zoe", "bob", "eve", "ada"]
         monkeypatch.setattr(limits_page, "CAP", 1)
         assert customers_on(visit("limits")) == ["zoe", "bob"]
+
+
+@on_sqlite
+def test_a_paused_queue_has_a_notice_with_a_button_that_resumes_it(empty_engine):
+    gateway = Gateway(empty_engine)
+    gateway.use_up("ada")
+    gateway.send(gateway.mail, "ada")
+    gateway.worker.drain()
+    gateway.tasks.repository(empty_engine, "default").pause("the gateway is down")
+
+    with browsing(empty_engine, "read") as visit:
+        assert visit("limits").forms == []
+    with browsing(empty_engine) as visit:
+        page = visit("limits")
+        assert "The queue default was paused" in page.text
+        assert "the gateway is down" in page.text
+        assert "was paused" not in visit("limits?queue=urgent").text
+        [resume] = page.forms
+        page = visit(resume, "POST")
+    assert "Resumed the queue." in page.text
+    assert "0 running, 1 waiting" in page.text
+    assert "was paused" not in page.text
