@@ -114,3 +114,21 @@ def test_a_schedule_made_at_run_time_says_if_its_last_tick_was_skipped(empty_eng
         assert "(skipped)" in app.command().stdout
         app.tasks.cancel_all(empty_engine, queue="default")
         assert "skipped" not in tick()
+
+
+@pytest.mark.parametrize("show_payloads", [True, False])
+@pytest.mark.parametrize("empty_engine", ["sqlite"], indirect=True)
+def test_the_schedules_of_a_paused_queue_have_a_badge(empty_engine, show_payloads):
+    app = Reports(empty_engine, with_backup=True).store_backup()
+    app.add(app.report, "ada")
+    app.add(app.bill, "bob")
+    queue = app.tasks.repository(empty_engine, "default")
+
+    with browsing(empty_engine, show_payloads=show_payloads) as visit:
+        queue.pause()
+        text = visit("schedules").text
+        assert "my backup queue paused" in text
+        assert "queue paused every 60 s report" in text
+        assert "no worker every 60 s shop:bill" in text
+        queue.resume()
+        assert "queue paused" not in visit("schedules").text

@@ -50,11 +50,17 @@ def matching(
     localkv: Reader, task: str | None, prefix: str, *, after: str = "", size: int = PAGE_OF_VALUES
 ) -> Iterator[dict[str, Any]]:
     """Yield `COLUMNS` and `has_skipped`, sorted by task and key. `after`: the `Page.after` of the previous page."""
-    check_text("prefix", prefix, or_empty=True)
+    for id, value in _matching_values(localkv, task, prefix, after, size):
+        yield _described(id, value)
+
+
+def _matching_values(
+    localkv: Reader, task: str | None, prefix: str, after: str, size: int
+) -> Iterator[tuple[ScheduleId, bytes]]:
+    prefix = check_text("prefix", prefix, or_empty=True)
     previous = ScheduleId.of_record_key(RECORDS + check_text("after", after, or_empty=True))
     tasks = None if task is None else [check_text("task", task)]
-    for id, value in paging.records(partial(_rows, localkv), tasks, prefix, size, previous):
-        yield _described(id, value)
+    return paging.records(partial(_rows, localkv), tasks, prefix, size, previous)
 
 
 def table(localkvs: Sequence[Reader], task: str | None, prefix: str) -> tuple[Sequence[Column], list[dict[str, Any]]]:
@@ -65,7 +71,8 @@ def table(localkvs: Sequence[Reader], task: str | None, prefix: str) -> tuple[Se
 
 def page_after(localkv: Reader, task: str | None, prefix: str, after: str, most: int) -> Page:
     """Return a page whose `after` names its last schedule."""
-    rows = list(islice(matching(localkv, task, prefix, after=after, size=most + 1), most + 1))
+    values = islice(_matching_values(localkv, task, prefix, after, most + 1), most + 1)
+    rows = [_with_queue(id, value) for id, value in values]
     if len(rows) <= most:
         return Page(rows)
     last = ScheduleId(rows[most - 1]["task"], rows[most - 1]["key"])
@@ -76,7 +83,7 @@ def page_at(localkv: Reader, task: str | None, offset: int, most: int) -> Page:
     """Return a page whose `after` is the next offset, and so reveals no key."""
     beginning = RECORDS if task is None else ScheduleId(check_text("task", task), "").record_key
     rows = _rows(localkv, beginning, None, most + 1, offset)
-    described = [_described(ScheduleId.of_record_key(key), value) for key, value in rows[:most]]
+    described = [_with_queue(ScheduleId.of_record_key(key), value) for key, value in rows[:most]]
     return Page(described, offset + most if len(rows) > most else None)
 
 
@@ -130,6 +137,12 @@ def _record(id: ScheduleId, value: bytes) -> Record | None:
         return Record.read(id, bytes(value))
     except QstoreError:
         return None
+
+
+def _with_queue(id: ScheduleId, value: bytes) -> dict[str, Any]:
+    """Return a row of a page. It also has the stored name of its `queue`, or None if the record is damaged."""
+    record = _record(id, value)
+    return _described(id, value) | {"queue": record.queue if record else None}
 
 
 def _described(id: ScheduleId, value: bytes) -> dict[str, Any]:
