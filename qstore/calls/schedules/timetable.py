@@ -182,7 +182,7 @@ def _check_steps(expression: str) -> None:
 
 def _zone(timezone: str | tzinfo | None) -> tzinfo:
     name = str(timezone) if isinstance(timezone, tzinfo) else timezone
-    if name is None or check_text("timezone", name) == "UTC":
+    if name is None or (name := check_text("timezone", name)) == "UTC":
         return UTC
     try:
         return ZoneInfo(name)

@@ -74,7 +74,7 @@ class _Calls(NamedTuple):
 def records(queues: Sequence[Reader], task: str | None) -> list[dict[str, Any]]:
     """Return the values of `COLUMNS`, sorted by queue, call and start."""
     if task is not None:
-        check_text("task", task)
+        task = check_text("task", task)
     found = []
     for queue in queues:
         steps = _select_steps([_calls_in([queue.place], queue.clock)]).subquery()

@@ -22,7 +22,7 @@ _ZLIB_HEADER = b"x\x01"
 
 def prefix_of(name: str) -> str:
     """Return the prefix of the cache with a name."""
-    check_text("name", name, at_most=LONGEST_NAME)
+    name = check_text("name", name, at_most=LONGEST_NAME)
     if f":{HASHED}" in f"{name}:":  # its keys would lie among those of another cache
         raise InvalidInput("name", f"expected a name without the part :sha256, found {short_repr(name)}")
     return f"cache:{name}:"

@@ -18,6 +18,7 @@ from qstore.calls.schedules.ticks import TickMessage
 from qstore.calls.schedules.timetable import LONGEST_CRON, Interval, new_timetable
 from qstore.calls.stored import Fields
 from qstore.calls.stores import CallStores
+from qstore.common.scalars import plain_text
 from qstore.common.validation import Seconds, check_text
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.localkv.arguments import LONGEST_KEY as LONGEST_STORED_KEY
@@ -127,7 +128,7 @@ class Scheduler[**P](DefaultSender[P]):
         if excess > 0:
             raise InvalidInput("key", f"the key and the name of the task are {excess} bytes too long. Shorten one")
         if cron is not None:
-            check_text("cron", cron, at_most=LONGEST_CRON)
+            cron = check_text("cron", cron, at_most=LONGEST_CRON)
         ticks = new_timetable(cron, every, timezone)
         outgoing = self.message(check_arguments(arguments))
         [(group, fields)] = outgoing.calls
@@ -144,7 +145,7 @@ class Scheduler[**P](DefaultSender[P]):
                     expires=self._task.expires,
                     cron=cron,
                     every=ticks.every.total_seconds() if isinstance(ticks, Interval) else None,
-                    timezone=timezone and str(timezone),
+                    timezone=timezone and str(plain_text(timezone)),
                 )
                 self._check_tick(given)
                 stores.begin_writing()
