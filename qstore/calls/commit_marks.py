@@ -31,6 +31,11 @@ class CommitMarks(Table):
             if dead is not None and dead.is_marked:
                 self._update(dead, "dead_letters", dead.with_stored_commits())
 
+    def uncount_claim(self, call: StoredCall) -> None:
+        """Subtract from the attempts of a dead letter the claim that has found the mark, and has started no task."""
+        table, _, of_call = self._place(call, "dead_letters")
+        self._change(f"UPDATE {table} SET attempts = attempts - 1 WHERE {of_call} AND attempts > 1", id=call.id)
+
     def _update(self, call: StoredCall, table_name: str, json: str) -> None:
         table, column, of_call = self._place(call, table_name)
         self._change(

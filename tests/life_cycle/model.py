@@ -311,7 +311,8 @@ class Model(Rules):
         else:
             assert call.task.name not in self.paused_tasks, f"{call} is dead, although its task is paused"
             assert self.now >= call.unread_since + LONGEST_POSTPONEMENT, f"{call} was not postponed for an hour"
-        call.attempts += 1
+        if not call.has_committed or not call.attempts:  # the claim that finds a mark is no attempt
+            call.attempts += 1
         self._settle(call, "dead")
         if call.is_cancelling and not call.is_undoing and call.task.name in code.tasks:
             self._wake_for_undos(call)
