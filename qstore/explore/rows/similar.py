@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from qstore.common.quoted_values import without_values
+from qstore.queues.reasons import COMMITS_STORED, LONGEST_REASON, without_commit_advice
 
 GAP = "…"
 """The character that a pattern has where its errors differ."""
@@ -14,6 +15,9 @@ _ONE_VALUE = r"""\w+://[^\s'"<>)]+|[\w.+-]+@[\w.-]*\w|[\w-]*\d[\w-]*"""
 _VALUE = re.compile(rf"(?<![\w-])((?:{_ONE_VALUE})(?:[.,:/]+(?:{_ONE_VALUE}))*)")
 _CLASS = re.compile(r"(?:[A-Za-z_][\w.]*(?=: |$))?")
 
+_COMPARED = LONGEST_REASON - len(f"…. {COMMITS_STORED}")
+"""The characters of an error that a reason keeps, whether or not it ends with the advice about commits."""
+
 Counted = dict[str, Any]
 """A text with its `count`, the time of its `last` occurrence, and optionally that of its `first`."""
 
@@ -21,6 +25,14 @@ Counted = dict[str, Any]
 def shape_of(error: str | None) -> tuple[str, ...]:
     """Return an error without its values. Errors are similar if they have the same shape."""
     return tuple(_pieces(error or "")[::2])
+
+
+def comparable(error: str) -> str:
+    """Return the part of an error that is the same before and after a commit of its task.
+
+    The advice about commits replaces a final full stop, and the end of a long error.
+    """
+    return without_commit_advice(error)[:_COMPARED].removesuffix(".")
 
 
 def similar_groups(rows: Iterable[Counted], field: str, *apart: str) -> list[list[Counted]]:
@@ -49,6 +61,7 @@ def _pattern(errors: Sequence[str]) -> str:
 
 def _pieces(error: str) -> list[str]:
     """Split an error into alternating fixed texts and values. A digit in the name of the exception is no value."""
+    error = comparable(without_values(error))
     name = found[0] if (found := _CLASS.match(error)) else ""
-    first, *others = _VALUE.split(without_values(error)[len(name) :])
+    first, *others = _VALUE.split(error[len(name) :])
     return [name + first, *others]
