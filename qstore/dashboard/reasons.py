@@ -1,7 +1,7 @@
 """Choose dead letters by their error: the filters in an address, and the groups that a page offers."""
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from difflib import SequenceMatcher
 from hashlib import sha256
 from typing import Any
@@ -70,7 +70,7 @@ def with_similar(
     searches = MOST_SEARCHES if found.count > sum(each["count"] for each in found.all_reasons) else 0
     rows = []
     for group in similar_groups(found.all_reasons, "reason")[:MOST_GROUPS]:
-        row = joined(group, "reason")
+        row = merged(group)
         if len(group) > 1:
             parts = list(shared_parts(shown(row["pattern"])))
             if not parts:  # no link could lead to them
@@ -84,6 +84,11 @@ def with_similar(
                 row["count"] = browse.dead_matches(queue, **filters, reason=reason).count
         rows.append(row)
     return sorted(rows, key=lambda each: -each["count"])[:MOST_GROUPS]
+
+
+def merged(group: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Merge the rows of similar reasons. The key `reasons` lists them."""
+    return joined(group, "reason") | {"reasons": [row["reason"] or "" for row in group]}
 
 
 def shared_parts(pattern: str) -> Iterator[str]:

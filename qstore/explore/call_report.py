@@ -30,12 +30,13 @@ class Related(NamedTuple):
     waits_for: str | None = None
     step: str | None = None
     """The step in which the sender has sent the call."""
+    stored_commits: bool = False
 
     @classmethod
     def of(cls, ref: str, call: CallStatus | None, step: str | None) -> Related:
         """Describe a call by its status."""
         known = cls(ref, call.task, call.state, call.error, call.waits_for) if call else cls(ref)
-        return known._replace(step=step or None)
+        return known._replace(step=step or None, stored_commits=call is not None and call.stored_commits)
 
 
 class Relation(NamedTuple):

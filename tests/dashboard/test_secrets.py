@@ -197,5 +197,6 @@ def test_a_group_that_is_a_hidden_argument_is_hidden(empty_engine, argument, sho
     assert "Group (hidden) is blocked" in pages["findings"].text
     assert leaks(pages) == []
     with browsing(empty_engine, show_payloads=False) as visit:
-        for address in ("calls?group=a", "queue?name=orders&group=a", "confirm?action=cancel&group=a"):
+        assert "so you cannot search for one" in visit("calls?group=a").text
+        for address in ("queue?name=orders&group=a", "confirm?action=cancel&group=a"):
             visit(address, status=403)

@@ -1,13 +1,20 @@
 """The pages of failed attempts and of dead letters."""
 
+from collections import Counter
 from typing import Any
 
 from qstore.dashboard.pages.arguments import after_id, chosen_queue, given_filters
 from qstore.dashboard.pages.groups import with_hidden_groups
-from qstore.dashboard.reasons import dead_filters, exactly, part_in, search_text, shared_parts, with_similar
+from qstore.dashboard.reasons import dead_filters, exactly, merged, part_in, search_text, shared_parts, with_similar
 from qstore.dashboard.rendering import allowed, render
 from qstore.dashboard.request_context import RequestContext
 from qstore.explore.browse import Matches, Page
+from qstore.explore.effects.lookups import with_stored_commits
+from qstore.explore.rows.filters import filter_dead_letters
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.similar import comparable
+from qstore.explore.rows.stored_commits import Committed, count_committed
+from qstore.queues.reasons import without_commit_advice
 
 
 def failures(context: RequestContext) -> str:
@@ -40,13 +47,22 @@ def dead_letters(context: RequestContext) -> str:
     matches = {queue: found for queue, found in matches.items() if found.count or found.stopped}
     listed = next(iter(matches)) if len(matches) == 1 else None
     page = browse.dead_letters(listed, **filters[listed], after=after_id(context)) if listed else None
+    # This can exceed the budget of 12 statements: it needs one for each queue of tasks, and two for the listed calls.
+    committed = {queue: _committed(context, queue, filters[queue], found) for queue, found in matches.items()}
+    committed_ids = set[int]()
+    if listed and page and context.has_calls(listed):
+        committed_ids = with_stored_commits(context.view.place(listed), {row["id"] for row in page.rows})
     return render(
         "dead_letters.html",
         context,
         "dead-letters",
         filters=given_filters(context),
         matches=matches,
-        groups={queue: _groups(context, queue, filters[queue], found) for queue, found in matches.items()},
+        groups={
+            queue: _groups(context, queue, filters[queue], found, committed[queue]) for queue, found in matches.items()
+        },
+        committed=committed,
+        committed_ids=committed_ids,
         listed=listed,
         page=page,
         hidden_groups=with_hidden_groups(context, listed, page.rows) if listed and page else set(),
@@ -69,16 +85,35 @@ def _dead_reason(context: RequestContext, page: Page) -> str | None:
     return context.args["error"] if ended[5:] else None
 
 
-def _groups(context: RequestContext, queue: str, filters: dict[str, Any], found: Matches) -> list[dict[str, Any]]:
-    """Return the rows of the error table, each with its `filters`. Similar errors are merged, except in a search."""
+def _committed(context: RequestContext, queue: str, filters: dict[str, Any], found: Matches) -> Committed:
+    """Count the matching dead calls whose tasks have committed."""
+    if not context.has_calls(queue) or found.up_to is None:
+        return Committed(Counter())
+    every_filter: dict[str, Any] = dict.fromkeys(("reason", "kind", "older_than")) | filters
+    return count_committed(filter_dead_letters(Reader(context.view.place(queue)), **every_filter), found.up_to)
+
+
+def _groups(
+    context: RequestContext, queue: str, filters: dict[str, Any], found: Matches, committed: Committed
+) -> list[dict[str, Any]]:
+    """Return the rows of the error table, each with its `filters` and the number of calls that have `committed`.
+
+    Similar errors are merged, except in a search. A search merges one error before and after a commit.
+    """
     groups = found.reasons
+    errors = {comparable(row["reason"] or "") for row in found.all_reasons}
     if "reason" not in filters and "after" not in context.args:
         groups = with_similar(context.view.browse, queue, filters, found, show_payloads=context.show_payloads)
+    elif "reason" in filters and len(groups) > len(errors) == 1:
+        groups = [merged(groups) | {"part": context.args["reason"]}]
     rows = []
     for group in groups:
         reason = group["reason"] or ""
         own = exactly(reason, is_hidden=allowed(context, reason) != reason)
-        rows.append(
-            group | {"filters": given_filters(context) | ({"reason": group["part"]} if "part" in group else own)}
-        )
+        row = group | {
+            "error": without_commit_advice(reason),
+            "filters": given_filters(context) | ({"reason": group["part"]} if "part" in group else own),
+            "committed": sum(committed.by_reason[member] for member in group.get("reasons", [reason])),
+        }
+        rows.append(row)
     return rows
