@@ -32,7 +32,9 @@ def comparable(error: str) -> str:
 
     The advice about commits replaces a final full stop, and the end of a long error.
     """
-    return without_commit_advice(error)[:_COMPARED].removesuffix(".")
+    if len(error) >= LONGEST_REASON:
+        return error[:_COMPARED]
+    return without_commit_advice(error).removesuffix(".")
 
 
 def similar_groups(rows: Iterable[Counted], field: str, *apart: str) -> list[list[Counted]]:
