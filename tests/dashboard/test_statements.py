@@ -19,6 +19,7 @@ NEEDS_MORE = {
     "message?queue=orders&id=2": 23,
     "calls": 19,
     "confirm?action=cancel&queue=mails": 16,
+    "dead-letters": 13,
     "keys": 13,
 }
 """A comment in the code of each of these pages says why."""
