@@ -132,3 +132,13 @@ def test_the_schedules_of_a_paused_queue_have_a_badge(empty_engine, show_payload
         assert "no worker every 60 s shop:bill" in text
         queue.resume()
         assert "queue paused" not in visit("schedules").text
+
+
+@pytest.mark.parametrize("empty_engine", ["sqlite"], indirect=True)
+def test_a_tick_has_its_seconds(empty_engine):
+    app = Reports(empty_engine)
+    app.report.schedule(empty_engine, "often", every=20)
+    [schedule] = app.schedules()
+
+    with browsing(empty_engine) as visit:
+        assert f", {schedule.next_tick:%H:%M:%S} UTC" in visit("schedules").text
