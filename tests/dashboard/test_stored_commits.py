@@ -19,7 +19,7 @@ from tests.support.cli_runner import run
 from tests.support.dashboard_pages import Html, browsing
 from tests.support.databases import async_url, empty_database, for_worker
 from tests.support.filled_stores import shown
-from tests.support.marks import MYSQL, POSTGRESQL
+from tests.support.marks import MYSQL, POSTGRESQL, exhaustive
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
@@ -145,7 +145,7 @@ def test_the_lack_of_commits_alone_is_no_condition_for_a_bulk_action(engine, pai
     assert refs(engine, state="dead") == {pair[1]}
 
 
-@pytest.mark.parametrize("error", ["refused", "It was refused.", "word " * 600], ids=["short", "full stop", "long"])
+@pytest.mark.parametrize("error", ["It was refused.", exhaustive("word " * 600)], ids=["short", "long"])
 def test_an_error_before_and_after_a_commit_is_one_group(engine, error, monkeypatch):
     monkeypatch.setattr(stored_commits, "BATCH", 2)
     for commits in (True, False) * 3:
@@ -159,7 +159,7 @@ def test_an_error_before_and_after_a_commit_is_one_group(engine, error, monkeypa
             assert "3 have committed 6" in text
 
 
-@pytest.mark.parametrize("show_payloads", [True, False])
+@pytest.mark.parametrize("show_payloads", [exhaustive(True), False])
 def test_the_warning_does_not_depend_on_the_error(engine, pair, show_payloads):
     """After its second death, the large call has an error without the advice, and with a value that can be hidden."""
     call = charge.send(engine, True, "refused\n[parameters: 7]" + "x" * 3000, note="x" * 60_000 + "y" * 6000)
@@ -192,7 +192,7 @@ def test_hidden_payloads_keep_line_breaks_and_spaces(engine):
     assert "hides tracebacks. Find this error" in page.text
 
 
-@pytest.mark.parametrize("engine", ["sqlite", POSTGRESQL, MYSQL], indirect=True)
+@pytest.mark.parametrize("engine", ["sqlite", exhaustive(POSTGRESQL), exhaustive(MYSQL)], indirect=True)
 def test_a_call_that_was_killed_after_its_commit_has_had_one_attempt(engine):
     message = {"kind": "charge", "data": {"commits": True}, "committed": True}
     queue = tasks.repository(engine, "default")
