@@ -22,7 +22,11 @@ pytestmark = pytest.mark.slow
 
 def n(text):
     """Return a member whose `str()` is not its value, unlike that of a `StrEnum`."""
-    return Enum("Names", {"MEMBER": text}, type=str).MEMBER
+
+    class Names(str, Enum):  # noqa: UP042  many applications have this older kind
+        MEMBER = text
+
+    return Names.MEMBER
 
 
 @pytest.fixture(params=["sqlite", POSTGRESQL, MYSQL])
