@@ -101,6 +101,7 @@ class Rows:
                 assert status.arguments == (None if is_forgotten else call.arguments), f"{call}: {status}"
             else:
                 assert (COMMITS_STORED in (status.error or "")) == call.has_committed, f"{call}: {status}"
+                assert status.stored_commits == call.has_committed, f"{call}: {status}"
             assert status.group == call.group, f"{call}: {status}"
             assert status.attempts == call.attempts or call.was_overtaken, f"{call}: {status}"
             assert status.waits_for is None or call.state == "queued", f"{call}: {status}"
