@@ -7,21 +7,21 @@ from typing import NamedTuple
 
 
 class Kind(Enum):
-    """What a statement does, as far as its first words tell."""
+    """The effect of a statement, judged by its first words."""
 
     READ = auto()
     ROWS = auto()
-    """It changes as many rows as its `rowcount` says."""
+    """The statement changes as many rows as its `rowcount` says."""
     HIDDEN_ROWS = auto()
-    """It can change rows that it does not count: a procedure, or a write inside WITH."""
+    """The statement can change rows that it does not count: a procedure, or a write inside WITH."""
     SCHEMA = auto()
     TEMPORARY_TABLE = auto()
-    """It creates one."""
+    """The statement creates a temporary table."""
     SAVEPOINT = auto()
     RELEASE = auto()
     ROLLBACK_TO = auto()
     END = auto()
-    """It commits the transaction, or rolls it back."""
+    """The statement commits the transaction, or rolls it back."""
     OTHER = auto()
 
 

@@ -78,7 +78,7 @@ def _as_operand(given: Any) -> Sql:
     form = form_of(other)
     if form is Form.TEXT:
         refuse("expected a number in arithmetic with a field, found a text")
-    return _bit(other) if form is Form.BOOLEAN else as_number(other)  # type: ignore[arg-type]
+    return _bit(other) if form is Form.BOOLEAN else as_number(other)  # type: ignore[arg-type]  # it is a column
 
 
 _bit = define(Number(), "<0>", "CAST(<0> AS integer)")

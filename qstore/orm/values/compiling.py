@@ -48,7 +48,7 @@ class _Unconverted(sa.FunctionElement[Any]):
 @compiles(_Unconverted)
 def _compile_name(element: _Unconverted, compiler: SQLCompiler, **options: Any) -> str:
     [column] = element.clauses
-    return compiler.visit_column(column, **options)  # type: ignore[arg-type]
+    return compiler.visit_column(column, **options)  # type: ignore[arg-type]  # the one clause is a column
 
 
 @compiles(BareField)

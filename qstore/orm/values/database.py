@@ -1,4 +1,4 @@
-"""What each database must do to give a field a form."""
+"""The interface through which each database converts a field to a form."""
 
 from abc import ABC, abstractmethod
 

@@ -28,7 +28,7 @@ class Form(Enum):
     """For the operators `||` and `-`, which only PostgreSQL has for JSON."""
     TEXT = auto()
     NUMBER = auto()
-    """It keeps a fraction and 64 bits. A boolean is 1 or 0."""
+    """A number, with its fraction or all 64 bits. A boolean is 1 or 0."""
     BOOLEAN = auto()
     TRUTH = auto()
     """The result of Python's `bool`."""
@@ -89,7 +89,7 @@ class Bare(WithOwnColumns):
 
     @override
     def self_group(self, against: operators.OperatorType | None = None) -> Any:
-        """Its SQL has parentheses already. A condition of CASE gets more, and so differs from a result of that CASE."""
+        """Add no parentheses: the SQL has some. More would make a condition of CASE differ from its result."""
         return sa.Grouping(self) if against is None else self
 
 

@@ -35,13 +35,13 @@ _SUBTOTALS = ("rollup", "cube", "grouping_sets", "grouping")
 
 
 class Place(NamedTuple):
-    """What a statement needs of a field."""
+    """The position of a field in a statement, and the form that this position needs."""
 
     form: Form
     is_choice: bool = False
     """Whether the field passes a function such as `coalesce` on its way to what has decided the form."""
     sorters: tuple[str, ...] = ()
-    """What compares the field with other values on that way, such as `max`."""
+    """The functions and clauses around the field that compare it with other values, such as `max`."""
     modifiers: tuple[Any, ...] = ()
     """The operators of an item of ORDER BY, such as `desc_op`."""
     is_printed: bool = False

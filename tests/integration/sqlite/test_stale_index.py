@@ -45,7 +45,7 @@ def path(tmp_path):
 @pytest.fixture
 def engine(request, path):
     if request.param == "sqlite+turso":
-        pytest.importorskip("turso")
+        pytest.importorskip("turso", reason="the extra test-all contains it")
     engine = qstore.open_engine(f"{request.param}:///{path}")
     yield engine
     engine.dispose()
