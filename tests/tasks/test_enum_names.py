@@ -48,6 +48,7 @@ def app(request, tmp_path):
 
 
 def test_calls(app):
+    pytest.importorskip("pandas", reason="the extra test-all contains it")
     tasks, engine, plain = app.tasks, app.engine, app.plain
     limit = qstore.Limit(at_once=1, by=n("to"), name=n("provider"))
 
