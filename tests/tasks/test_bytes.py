@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from qstore import InvalidInput, steps
+from qstore import InvalidInput, open_view, steps
 from tests.support.application import Application, only_sqlite
 from tests.tasks.defining import task_of
 
@@ -71,9 +71,13 @@ def test_the_results_of_a_task_and_of_a_replayed_step_can_be_any_bytes(app: Appl
 
 
 @only_sqlite
+@pytest.mark.slow
 def test_a_filter_finds_a_call_by_any_bytes(app: Application) -> None:
+    pytest.importorskip("pandas", reason="the extra test-all contains it")
     task = task_of(app, bytes)
     call = task.send(app.engine, PNG)
     task.send(app.engine, b"\xff")
 
     assert [found.ref for found in app.tasks.find(app.engine, arguments={"value": PNG})] == [call.ref]
+    with open_view(app.engine, naming=app.tasks.stores.naming) as view:  # it does not know the task's annotations
+        assert list(view.calls(arguments={"value": PNG}).ref) == [call.ref]

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 from pydantic import BeforeValidator, PlainSerializer
 
 
-def _to_json(value: bytes) -> str | dict[str, str]:
+def bytes_to_json(value: bytes) -> str | dict[str, str]:
     """Return UTF-8 as a text, and other bytes as an object.
 
     A worker of qstore 0.17.0 cannot read the object, and postpones the call. It would take a text for the bytes.
@@ -18,14 +18,14 @@ def _to_json(value: bytes) -> str | dict[str, str]:
 
 
 def _from_json(value: object) -> object:
-    """Return the bytes in a result of `_to_json`. Any other value is left for pydantic to check."""
+    """Return the bytes in a result of `bytes_to_json`. Any other value is left for pydantic to check."""
     match value:
         case {"base64": str(text), **others} if not others:
             return b64decode(text, validate=True)
     return value
 
 
-_AnyBytes = Annotated[bytes, BeforeValidator(_from_json), PlainSerializer(_to_json, when_used="json")]
+_AnyBytes = Annotated[bytes, BeforeValidator(_from_json), PlainSerializer(bytes_to_json, when_used="json")]
 
 
 def with_any_bytes(annotation: Any) -> Any:
