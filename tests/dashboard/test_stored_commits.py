@@ -3,7 +3,6 @@
 import asyncio
 import json
 
-import httpx
 import pytest
 from sqlalchemy import Column, Integer, MetaData, Table, insert, select
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
@@ -14,12 +13,12 @@ import qstore
 from qstore.cli import app
 from qstore.explore.explain.calls import REPEATS_COMMITS
 from qstore.explore.rows import stored_commits
-from tests.dashboard.served import MOUNT, in_fastapi
 from tests.support.cli_runner import run
 from tests.support.dashboard_pages import Html, browsing
 from tests.support.databases import async_url, empty_database, for_worker
 from tests.support.filled_stores import shown
 from tests.support.marks import MYSQL, POSTGRESQL, exhaustive
+lazy from tests.dashboard.served import MOUNT, in_fastapi
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
@@ -80,6 +79,7 @@ def pair(engine):
 
 @pytest.mark.parametrize("engine", [POSTGRESQL, MYSQL], indirect=True)
 def test_of_twenty_dead_calls_only_the_ten_without_commits_are_retried(engine):
+    httpx = pytest.importorskip("httpx", reason="the extra test-all contains it")
     sent = [charge_async.send(engine, order_id).ref for order_id in range(20)]
     others = set(sent[::2])
     committed = set(sent[1::2])
