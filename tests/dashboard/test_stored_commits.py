@@ -111,6 +111,7 @@ def test_of_twenty_dead_calls_only_the_ten_without_commits_are_retried(engine):
 
 
 def test_each_list_filters_and_marks_the_calls(engine, pair):
+    pytest.importorskip("pandas", reason="the extra test-all contains it")
     committed, other = pair
     place = engine.url.database
     with qstore.open_view(engine) as view:
