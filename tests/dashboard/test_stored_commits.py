@@ -23,7 +23,7 @@ lazy from tests.dashboard.served import MOUNT, in_fastapi
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
 metadata = MetaData()
-charges = Table("charges", metadata, Column("order_id", Integer))
+charges = Table("charges", metadata, Column("id", Integer, primary_key=True), Column("order_id", Integer))
 tasks = qstore.Tasks(metadata, queues=["default", "awaited"], ordered_queues=["orders"])
 
 UNRECORDED = "With atomic=False or a session of its own, a task can have committed without the badge"
@@ -107,7 +107,7 @@ def test_of_twenty_dead_calls_only_the_ten_without_commits_are_retried(engine):
     assert tasks.retry_all(engine, state="dead", stored_commits=False) == 10
     assert refs(engine, state="dead") == committed
     with engine.connect() as connection:
-        assert sorted(connection.scalars(select(charges))) == list(range(1, 20, 2))
+        assert sorted(connection.scalars(select(charges.c.order_id))) == list(range(1, 20, 2))
 
 
 def test_each_list_filters_and_marks_the_calls(engine, pair):

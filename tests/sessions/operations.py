@@ -161,7 +161,7 @@ def skipped_send(session, step):
 @operation(Kind.WRITE)
 def temporary_table(session, step):
     name = f"scratch_{step.run.number}_{step.place}"
-    session.execute(text(f"CREATE TEMPORARY TABLE {name} (id INTEGER)"))
+    session.execute(text(f"CREATE TEMPORARY TABLE {name} (id INTEGER PRIMARY KEY)"))
     session.execute(text(f"INSERT INTO {name} VALUES (1)"))
     step.run.note_read(session.scalar(text(f"SELECT count(*) FROM {name}")))
     drop = "DROP TEMPORARY TABLE" if session.get_bind().dialect.name == "mysql" else "DROP TABLE"
