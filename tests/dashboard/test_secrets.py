@@ -21,7 +21,7 @@ from tests.support.marks import MYSQL, POSTGRESQL
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
-SECRET = token_hex(6)
+SECRET = "s" + token_hex(6)  # with digits alone, it would be a number, which is not masked
 """The secret is random, because a traceback would show a literal secret in its lines of source code."""
 
 WEEK = 7 * 86400
