@@ -143,7 +143,9 @@ def _with_json(field: Sql, op: Operator, other: Sql, *, keeps_null: bool) -> Sql
 
 @compiles(JsonComparison)
 def _compile(comparison: JsonComparison, compiler: SQLCompiler, **options: Any) -> str:
-    field, other, op = comparison.left, comparison.right, comparison.operator
+    field = comparison.left
+    other = comparison.right
+    op = comparison.operator
     if form_of(other) is Form.JSON:
         other = _parsed(other)
     if op in _ORDERINGS:

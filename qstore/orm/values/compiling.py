@@ -60,7 +60,8 @@ def _compile_field(field: Bare, compiler: SQLCompiler, **options: Any) -> str:
     place = places.place_of(field, above)
     source = stored_json(field)
     if source is None:
-        source, form = _Unconverted(field), form_of(field)
+        source = _Unconverted(field)
+        form = form_of(field)
     else:
         form = Form.JSON
     if form not in (Form.JSON, Form.VALUE):  # a union has converted it

@@ -134,7 +134,8 @@ def _beside_operator(path: _Path) -> Place:
         return Place(Form.SQLALCHEMY_JSON)
     parts = list(path.parent.get_children())
     if operators.is_comparison(op):
-        left, right = path.parent.left, path.parent.right
+        left = path.parent.left
+        right = path.parent.right
         other = right if path.is_in(left) else left
         if is_untyped_parameter(other):
             return Place(Form.PARAMETER)
