@@ -103,7 +103,8 @@ def test_an_atomic_task_with_a_second_scoped_session_gets_a_warning(app, caplog,
         scoped = scoped_session(app.sessions, lambda: scope[-1])
         app.task(name="job", atomic="not atomic" not in habit)(lambda: use(scoped)).send(app.engine)
         assert app.tasks.worker(scoped, queues=["default"], concurrency=1).drain() == 1
-    assert ("the task job has got a second session" in caplog.text) == (habit in ("scope", "remove"))
+    has_second = habit == "scope" or (habit == "remove" and is_async)  # a sync task gets its own session again
+    assert ("the task job has got a second session" in caplog.text) == has_second
 
 
 def test_removing_an_async_scoped_session_with_changes_gets_a_warning(app, caplog):
