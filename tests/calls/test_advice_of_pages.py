@@ -73,4 +73,4 @@ def test_the_page_of_a_call_names_its_button_and_breaks_the_lines_of_its_error(a
 def test_a_tick_is_shown_in_the_zone_of_its_schedule(app, charge):
     charge.schedule(app.engine, "weekly", cron="30 9 * * THU", timezone="Asia/Tokyo", arguments={"order_id": 1})
     with browsing(app.engine) as visit:
-        assert re.search(r"Thu \d\d \w+ \d{4}, 09:30 JST", visit("schedules").text)
+        assert re.search(r"Thu \d\d \w+ \d{4}, 09:30:00 JST", visit("schedules").text)

@@ -101,7 +101,7 @@ def test_wrong_input_leaves_the_transaction_usable(app):
         {"cron": "@daily"},
         {"timezone": "UTC"},
     ]
-    wrong += [{"arguments": each} for each in ([1], {"other": 1}, {"value": object()}, {"value": "x" * 65_480})]
+    wrong += [{"arguments": each} for each in ([1], {"other": 1}, {"value": object()}, {"value": "x" * (2**21 - 56)})]
     with app.sessions.begin() as session:
         for options in wrong:
             with pytest.raises(InvalidInput):
