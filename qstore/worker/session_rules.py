@@ -1,4 +1,4 @@
-"""What a task or handler without `atomic=False` must not do with its session, in a worker and in `tasks.drain`.
+"""The rules for the session of a task or handler without `atomic=False`, in a worker and in `tasks.drain`.
 
 It must not close the session with uncommitted changes. SQLAlchemy would drop them, but a task needs no commit, so
 qstore cannot know whether the task wants them. And it must not end its transaction without the session, because that

@@ -17,7 +17,7 @@ from tests.fields.sources import Source
 from tests.fields.terms import Term, constant, strict
 
 MARK = 77
-"""What an UPDATE writes into the rows that it finds."""
+"""The value that an UPDATE writes into the rows that it finds."""
 
 AGGREGATES: dict[str, Callable[[list[Any]], Any]] = {
     "func.count({})": len,

@@ -18,7 +18,7 @@ FEATURES = {
     "postgresql": {"function", "transactional DDL", "writing CTE"},
     "mysql": set[str](),
 }
-"""What operations and set-ups can need. PostgreSQL also has a "foreign table" if the server has postgres_fdw."""
+"""The features that operations and set-ups can need. With postgres_fdw, PostgreSQL also has a "foreign table"."""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""What applications do with a session. To add an operation, write a function with `@operation`.
+"""The operations of applications on a session. To add an operation, write a function with `@operation`.
 
 An operation writes only at its own place, so that each effect has one cause. It reports what it reads, each commit, and
 each close outside an exception. If an AsyncSession has its own code for the operation, add that to `awaited.py`.

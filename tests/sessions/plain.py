@@ -28,9 +28,9 @@ class PlainRun(Run):
     is_plain = True
     ending = Ending.RETURNS
     final = NOTHING
-    """What is stored at the end, or just before the operation that a task must be refused."""
+    """The rows that are stored at the end, or just before the operation that qstore must refuse."""
     pending = NOTHING
-    """What that operation drops or commits."""
+    """The changes that this operation drops or commits."""
 
     @override
     def before_close(self, session: Session) -> None:

@@ -29,7 +29,7 @@ class Run:
         """The place of the latest operation that has begun."""
         self.reads: list[object] = []
         self.commits: list[Effects] = []
-        """What was stored after each commit."""
+        """The rows that were stored after each commit."""
 
     def perform(self, current_session: Callable[[], Session]) -> None:
         for place, operation in enumerate(self.program):

@@ -1,4 +1,4 @@
-"""What an operation is, and what it can ask of the run that performs it."""
+"""The type of an operation, and the interface of the run that performs it."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -11,7 +11,7 @@ from tests.sessions.application import Row
 
 
 class Kind(Enum):
-    """What a commit after an operation means for the retries of the call."""
+    """The effect of a commit after an operation on the retries of the call."""
 
     READ = auto()
     """The call keeps its retries."""
