@@ -188,3 +188,21 @@ def test_a_path_can_begin_with_two_slashes(tmp_path: Path) -> None:
     """This happens if an absolute path is appended to `sqlite:////`."""
     LocalKvRepository.open(f"/{tmp_path}/a.db").close()
     assert _files(tmp_path) == ["a.db"]
+
+
+@pytest.mark.parametrize("check", ["isdir", "lexists"])
+def test_a_directory_can_appear_while_its_store_is_opened(check, tmp_path, monkeypatch):
+    """Another process creates the directory just after one look at the path."""
+    directory = tmp_path / "data"
+    look = getattr(os.path, check)
+
+    def look_and_create(path):
+        found = look(path)
+        if Path(path) == directory:
+            directory.mkdir(exist_ok=True)
+        return found
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os.path, check, look_and_create)
+        LocalKvRepository.open(directory).close()
+    assert _files(directory) == ["localkv.sqlite"]
