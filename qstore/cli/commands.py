@@ -6,15 +6,18 @@ from qstore.cli import (
     check,
     dead_letters,
     demo,
+    doctor,
+    explain,
     history,
-    inspect,
     keys,
     messages,
     migrate,
     operators,
     pauses,
+    peek,
     schedules,
     signals,
+    stats,
     transfer,
     views,
     web,
@@ -23,7 +26,7 @@ from qstore.cli import (
 )
 from qstore.cli.group import create_app
 
-_READING = (inspect, calls, check, history, workers, web, views)
+_READING = (stats, peek, explain, doctor, calls, check, history, workers, web, views)
 _CHANGING = (messages, call_actions, signals, dead_letters, pauses, operators, keys)
 
 app = create_app(*_READING, *_CHANGING, work, schedules, transfer, migrate, demo)

@@ -10,8 +10,8 @@ from typing import Annotated, Any
 import typer
 from sqlalchemy import Engine
 
-from qstore.cli.inspect import viewing
 from qstore.cli.output import MOST_ROWS, Json, Prefix, Schema, console, echo, print_json, table
+from qstore.cli.reading import viewing
 from qstore.cli.repositories import writable
 from qstore.cli.stored_schedules import HEADINGS, cells, change_schedule, print_schedules
 from qstore.cli.work import find_worker

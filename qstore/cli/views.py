@@ -10,8 +10,8 @@ from sqlalchemy import Connection
 from qstore.backends.backend import backend_of
 from qstore.backends.binds import reading
 from qstore.backends.database.errors import translating_errors
-from qstore.cli.inspect import viewing
 from qstore.cli.output import Prefix, Schema, naming_of, stdout
+from qstore.cli.reading import viewing
 from qstore.discovery.search import display_target, urls_at
 from qstore.errors import InvalidInput
 from qstore.explore import engine as view_engine

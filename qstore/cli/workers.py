@@ -5,9 +5,9 @@ from typing import Any
 
 import typer
 
-from qstore.cli.inspect import viewing
 from qstore.cli.output import Json, Place, Prefix, Queue, Schema, echo_lines, print_json, print_list, shell_commands
 from qstore.cli.pauses import echo_pause
+from qstore.cli.reading import viewing
 from qstore.explore.durations import format_duration
 
 _HEADINGS = ("worker", "state", "up for", "last seen", "version", "queues", "handling")

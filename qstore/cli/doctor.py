@@ -1,0 +1,34 @@
+"""The command `qstore doctor`."""
+
+from dataclasses import asdict
+
+import typer
+
+from qstore.cli.output import Json, Place, Prefix, Queue, Schema, echo_lines, naming_of, print_json, shell_commands
+from qstore.explore.doctor import doctor as examine
+
+
+def add_to(app: typer.Typer) -> None:
+    """Register the command."""
+    app.command()(doctor)
+
+
+def doctor(place: Place, queue: Queue = None, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
+    """List problems of the stores, and how to fix them.
+
+    The command also checks their database. It never writes.
+
+    Exit code 1 if there is a problem. Hints come last, and do not change the exit code.
+    """
+    findings = examine(place, naming=naming_of(prefix, schema), queue=queue)
+    has_problems = any(each.severity == "problem" for each in findings)
+    commands = [shell_commands(each.command, place, prefix, schema) for each in findings]
+    if json:
+        found = zip(findings, commands, strict=True)
+        print_json([{**asdict(each), "command": command} for each, command in found])
+    else:
+        if not has_problems:
+            typer.echo("No problems found.")
+        for each, command in zip(findings, commands, strict=True):
+            echo_lines(str(each), command)
+    raise typer.Exit(1 if has_problems else 0)
