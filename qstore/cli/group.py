@@ -1,6 +1,6 @@
 """The group to which the commands are added, with the options and the help of `qstore` itself."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from types import ModuleType
 from typing import Annotated, Any, override
@@ -10,6 +10,30 @@ from typer.core import TyperGroup
 
 from qstore import __version__
 from qstore.common.passwords import hide_passwords
+lazy from qstore.cli import (
+    call_actions,
+    calls,
+    check,
+    dead_letters,
+    demo,
+    doctor,
+    explain,
+    history,
+    keys,
+    messages,
+    migrate,
+    operators,
+    pauses,
+    peek,
+    schedules,
+    signals,
+    stats,
+    transfer,
+    views,
+    web,
+    work,
+    workers,
+)
 
 SECTIONS = {
     "Inspect": ("stats", "watch", "peek", "explain", "doctor", "web", "views"),
@@ -20,6 +44,9 @@ SECTIONS = {
     "Try it": ("demo",),
 }
 """The commands under each heading of `qstore --help`."""
+
+NAMES = tuple(name for names in SECTIONS.values() for name in names)
+"""The names of all commands."""
 
 EPILOG = """\
 PLACE is a SQLite file, a data directory (with a file for each store, such as localqueue.sqlite), or a URL such as
@@ -53,13 +80,63 @@ Exit codes:
 """The end of `qstore --help`. click does not wrap a paragraph that begins with a backspace."""
 
 
-def create_app(*modules: ModuleType) -> typer.Typer:
-    """Return a program with the commands of these modules."""
+def create_app(names: Iterable[str]) -> typer.Typer:
+    """Return a program that has these commands. This imports only their modules."""
     app = typer.Typer(cls=Commands, no_args_is_help=True, pretty_exceptions_enable=False, rich_markup_mode=None)
     app.callback(epilog=EPILOG)(commands)
-    for module in modules:
+    for module in dict.fromkeys(map(_module_of, names)):
         module.add_to(app)
     return app
+
+
+def _module_of(name: str) -> ModuleType:  # noqa: C901  one case for each module
+    """Import the module of a command. A dict of the modules would resolve all lazy imports at once."""
+    match name:
+        case "stats" | "watch":
+            return stats
+        case "peek":
+            return peek
+        case "explain":
+            return explain
+        case "doctor":
+            return doctor
+        case "web":
+            return web
+        case "views":
+            return views
+        case "work":
+            return work
+        case "check":
+            return check
+        case "calls":
+            return calls
+        case "cancel" | "retry":
+            return call_actions
+        case "signal":
+            return signals
+        case "schedules":
+            return schedules
+        case "history":
+            return history
+        case "workers":
+            return workers
+        case "send" | "publish" | "receive" | "ack" | "purge":
+            return messages
+        case "release" | "delete":
+            return operators
+        case "dead-letters":
+            return dead_letters
+        case "pause" | "resume":
+            return pauses
+        case "kv":
+            return keys
+        case "migrate":
+            return migrate
+        case "repair" | "export" | "import" | "copy":
+            return transfer
+        case "demo":
+            return demo
+    raise KeyError(name)
 
 
 class Commands(TyperGroup):
@@ -83,11 +160,9 @@ class Commands(TyperGroup):
             rows = [
                 (name.ljust(width), self.commands[name].get_short_help_str(formatter.width - width - 6))
                 for name in names
-                if name in self.commands
             ]
-            if rows:
-                with formatter.section(heading):
-                    formatter.write_dl(rows)
+            with formatter.section(heading):
+                formatter.write_dl(rows)
         with formatter.section("Options"):
             formatter.write_dl([row for option in self.get_params(ctx) if (row := option.get_help_record(ctx))])
 

@@ -7,7 +7,6 @@ from typing import Annotated, Any
 import typer
 
 from qstore.cli.input import parse_when
-from qstore.cli.operators import Store, chosen_queues
 from qstore.cli.output import (
     MOST_ROWS,
     Json,
@@ -23,6 +22,7 @@ from qstore.cli.output import (
     print_list,
     shell_commands,
 )
+from qstore.cli.queue_options import Store, chosen_queues
 from qstore.cli.reading import viewing
 from qstore.cli.workers import say_that_nothing_is_recorded
 from qstore.errors import InvalidInput

@@ -6,7 +6,6 @@ from typing import Annotated
 
 import typer
 
-from qstore import open_view
 from qstore.backends.urls import of_store
 from qstore.cli.output import (
     MOST_ROWS,
@@ -20,11 +19,12 @@ from qstore.cli.output import (
     print_json,
     print_list,
 )
-from qstore.explore.rows import key_usage
-from qstore.explore.rows.key_usage import Record
-from qstore.explore.rows.reading import Reader
-from qstore.explore.summary import size
 from qstore.stores import LOCALKV
+lazy from qstore import open_view
+lazy from qstore.explore.rows import key_usage
+lazy from qstore.explore.rows.key_usage import Record
+lazy from qstore.explore.rows.reading import Reader
+lazy from qstore.explore.summary import size
 
 
 def add_to(kv: typer.Typer) -> None:

@@ -6,8 +6,8 @@ from typing import Annotated, Any
 import typer
 
 from qstore import View, open_view
-from qstore.cli.operators import QueueKind, Store, chosen_queues
 from qstore.cli.output import Json, OneQueue, Place, Prefix, Schema, echo, naming_of, print_json, shell_commands
+from qstore.cli.queue_options import QueueKind, Store, chosen_queues
 from qstore.cli.repositories import ask_for_queue, meant_by_prefix, open_repository, queues_of_one_mount, writable
 from qstore.common import shell
 from qstore.discovery import StoreLocation

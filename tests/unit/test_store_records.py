@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 import qstore
-from qstore.cli import migrate, operators
+from qstore.cli import migrate, queue_options
 from qstore.formats import ALL_FORMATS, FORMATS
 from qstore.stores import ALL_STORES, QUEUES, STORES
 
@@ -25,6 +25,6 @@ def test_few_lines_outside_the_stores_have_the_name_of_a_store() -> None:
 def test_the_records_agree_with_the_formats_the_mapped_classes_and_the_commands() -> None:
     assert list(STORES) == list(FORMATS)
     assert list(ALL_STORES) == list(ALL_FORMATS) == list(migrate.Store)
-    assert list(QUEUES) == list(operators.QueueKind)
+    assert list(QUEUES) == list(queue_options.QueueKind)
     for store in ALL_STORES.values():
         assert [column.name for column in store.mapped[-1].__mapper__.primary_key] == [store.key]
