@@ -91,6 +91,25 @@ def test_dead_letters_are_counted_for_each_reason(place: Path, monkeypatch: pyte
     assert others.startswith("1 with other reasons")
 
 
+def test_reasons_beyond_the_cap_are_reported_and_only_count_compares_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with LocalQueueRepository.open(tmp_path, durability="normal") as queue:
+        bury(queue, [("x", f"no order {order}") for order in (1, 2, 3, 4, 5, 5)])
+    monkeypatch.setattr("qstore.cli.dead_letters.CAP", 3)
+
+    _, _, capped, note, *_ = run("dead-letters", tmp_path).splitlines()
+    assert capped.split()[0] == "4"
+    assert capped.endswith("no order …")
+    assert note == "2 not counted above, because there are more than 3 distinct reasons. To count all, use --count"
+
+    _, _, complete = run("dead-letters", tmp_path, "--count").splitlines()
+    assert complete.split()[0] == "6"
+
+    monkeypatch.setattr("qstore.cli.dead_letters.CAP", 5)
+    assert "not counted" not in run("dead-letters", tmp_path)
+
+
 def test_only_the_matching_dead_letters_are_changed(place: Path) -> None:
     assert "2 returned" in run("dead-letters", place, "--reason", "KeyError", "-n", 2, "--redrive")
     assert left(place) == [2, 4, 5]
