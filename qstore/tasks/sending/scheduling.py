@@ -25,7 +25,8 @@ from qstore.localkv.arguments import LONGEST_KEY as LONGEST_STORED_KEY
 from qstore.tasks.binds import check_bind, in_transaction, on_bind, sync_session
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sending.message import OutgoingMessage
-from qstore.tasks.sending.sender import DefaultSender, Outgoing
+from qstore.tasks.sending.outgoing import Outgoing
+from qstore.tasks.sending.sender import DefaultSender
 from qstore.tasks.sent import Sent
 
 _LONGEST_TIME = datetime(9999, 1, 1, 0, 0, 0, 123456, UTC)
