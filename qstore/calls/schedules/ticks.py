@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from datetime import datetime
-from typing import Any
+from typing import Any, override
 
 from pydantic import BaseModel
 
@@ -10,6 +10,7 @@ from qstore.calls.readiness import is_alive
 from qstore.calls.schedules.timetable import Cron, Interval
 from qstore.calls.stored import CallId, CallPayload, StoredCall
 from qstore.calls.stores import CallStores, by_queue
+from qstore.common.validation import HIGHEST_INTEGER
 from qstore.transport import TransportRepository
 
 
@@ -31,6 +32,14 @@ class TickMessage(BaseModel):
         if self.group is not None:
             fields["sent_at"] = round(now, 3)
         return fields
+
+
+class _UnlimitedPayload(CallPayload):
+    """A payload to which the size limit of its queue does not apply."""
+
+    @override
+    def encode(self, limit: int) -> str:
+        return super().encode(HIGHEST_INTEGER)
 
 
 def first_tick(ticks: Cron | Interval, since: datetime, last_tick: datetime | None) -> datetime:
@@ -59,8 +68,13 @@ def still_alive(stores: CallStores, calls: Iterable[CallId]) -> set[CallId]:
     return alive
 
 
-def send_ticks(stores: CallStores, ticks: Sequence[tuple[TickMessage, datetime]], now: datetime) -> list[CallId]:
-    """Send a call for each message and its tick, in the caller's transaction. All messages are for one queue."""
+def send_ticks(
+    stores: CallStores, ticks: Sequence[tuple[TickMessage, datetime]], now: datetime, *, checks_size: bool = True
+) -> list[CallId]:
+    """Send a call for each message and its tick, in the caller's transaction. All messages are for one queue.
+
+    `checks_size`: whether the size limit of an ordinary queue applies.
+    """
     if not ticks:
         return []
     if any(message.expires is not None for message, _ in ticks):
@@ -72,5 +86,6 @@ def send_ticks(stores: CallStores, ticks: Sequence[tuple[TickMessage, datetime]]
     if isinstance(queue, TransportRepository):
         ids = queue.publish_many(calls)
     else:
-        ids = queue.send_many([CallPayload(fields) for _, fields in calls])
+        payload_type = CallPayload if checks_size else _UnlimitedPayload
+        ids = queue.send_many([payload_type(fields) for _, fields in calls])
     return [CallId(name, id) for id in ids]
