@@ -103,8 +103,37 @@ def test_an_atomic_task_with_a_second_scoped_session_gets_a_warning(app, caplog,
         scoped = scoped_session(app.sessions, lambda: scope[-1])
         app.task(name="job", atomic="not atomic" not in habit)(lambda: use(scoped)).send(app.engine)
         assert app.tasks.worker(scoped, queues=["default"], concurrency=1).drain() == 1
-    has_second = habit == "scope" or (habit == "remove" and is_async)  # a sync task gets its own session again
+    has_second = habit == "scope"  # after remove(), a task gets its own session again
     assert ("the task job has got a second session" in caplog.text) == has_second
+
+
+@pytest.mark.parametrize("scopefunc", [asyncio.current_task, lambda: "request"], ids=["current_task", "shared"])
+@pytest.mark.parametrize("options", [{}, {"atomic": True}, {"atomic": False}], ids=["default", "atomic", "not atomic"])
+def test_an_async_task_gets_its_own_session_again_after_remove(app, caplog, options, scopefunc):
+    sessions = []
+
+    async def drain():
+        async with app.async_engine() as engine:
+            scoped = async_scoped_session(async_sessionmaker(engine), scopefunc)
+
+            @app.tasks.task(**options)
+            async def job() -> None:
+                sessions.append(scoped())
+                scoped.add(Note(text="before"))
+                await scoped.commit()
+                await scoped.remove()
+                sessions.append(scoped())
+                scoped.add(Note(text="after"))
+
+            await job.send(engine)
+            await app.tasks.worker(scoped, queues=["default"]).drain()
+
+    asyncio.run(drain())
+    before, after = sessions
+    assert after is before
+    assert app.notes() == ["before", "after"]
+    assert app.reasons() == []
+    assert "second session" not in caplog.text
 
 
 def test_removing_an_async_scoped_session_with_changes_gets_a_warning(app, caplog):
