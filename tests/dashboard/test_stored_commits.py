@@ -136,7 +136,7 @@ def test_the_lack_of_commits_alone_is_no_condition_for_a_bulk_action(engine, pai
     with pytest.raises(qstore.InvalidInput, match="only stored_commits=False"):
         tasks.cancel_all(engine, stored_commits=False)
     with pytest.raises(qstore.InvalidInput, match="True or False"):
-        tasks.find(engine, stored_commits="no")  # type: ignore[call-overload]
+        tasks.find(engine, stored_commits="no")  # type: ignore[call-overload]  # the wrong type is the subject
     refusal = CliRunner().invoke(app, ["cancel", engine.url.database, "--no-stored-commits", "--yes"]).exception
     assert "expected another filter too" in str(refusal)
     with browsing(engine) as visit:
