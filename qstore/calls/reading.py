@@ -17,6 +17,7 @@ from sqlalchemy import inspect, or_, select
 from qstore.activity import ActivityRepository
 from qstore.calls import search, trail
 from qstore.calls.batch_progress import progress_of_dependencies
+from qstore.calls.batches import BATCH
 from qstore.calls.causes import BY_CANCEL, Cause, cause_key
 from qstore.calls.filter import CallFilter, nested_name_error
 from qstore.calls.origins import Origin, SentCall, decode_sent
@@ -41,9 +42,6 @@ from qstore.common.clock import Clock
 from qstore.common.validation import HIGHEST_INTEGER, check_choice, check_int, check_list
 from qstore.orm.functions import undecoded
 from qstore.stores import ACTIVITY, LOCALKV, QUEUES
-
-BATCH = 500
-"""The most calls that one statement reads by their ids, or that an action changes in one transaction of its own."""
 
 ALL = CallFilter()
 

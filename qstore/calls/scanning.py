@@ -12,6 +12,7 @@ from sqlalchemy import Executable, inspect, select
 
 from qstore.backends.binds import Bind
 from qstore.backends.database.errors import display_name
+from qstore.calls.batches import by_size, read_calls
 from qstore.calls.places import MountedPlace, connected, rows_in
 from qstore.calls.rows import Part, table
 from qstore.calls.stored import StoredCall
@@ -19,7 +20,7 @@ from qstore.common.clock import Clock
 from qstore.errors import FormatError
 from qstore.formats.naming import Naming
 from qstore.mounting.queue_names import stores_in_tables
-from qstore.orm.functions import undecoded
+from qstore.orm.call_functions import size_of
 from qstore.stores import ACTIVITY, LOCALKV
 
 PAGE = 1000
@@ -119,12 +120,13 @@ class MountScan:
 def _calls_in(queue: MountedPlace, part: Part) -> Iterator[list[StoredCall]]:
     """Yield the calls in one table, page by page. Placeholders and other messages without a `kind` are no calls."""
     # As a condition, `is_shown` could make PostgreSQL sort the whole table for each page.
-    first_page = select(part.id, undecoded(part.json), *part.is_shown).order_by(part.id).limit(PAGE)
+    first_page = select(part.id, size_of(part.json), *part.is_shown).order_by(part.id).limit(PAGE)
     query = first_page
     while True:
         rows = _read(queue, query)
-        calls = [StoredCall.parse(queue.name, id, payload) for id, payload, *is_shown in rows if all(is_shown)]
-        yield [call for call in calls if call is not None]
+        sizes = {id: size for id, size, *is_shown in rows if all(is_shown)}
+        for ids in by_size(list(sizes), sizes):
+            yield read_calls(queue, part, ids)
         if len(rows) < PAGE:
             return
         last_id = rows[-1][0]

@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import qstore
-from qstore.calls import operations
+from qstore.calls import batches
 from qstore.calls.filter import CallFilter
 from qstore.calls.selection import Action
 from tests.calls.scene import Scene
@@ -20,7 +20,7 @@ pytestmark = [
 
 
 def test_cancel_all_counts_the_calls_that_it_has_cancelled(scene, monkeypatch):
-    monkeypatch.setattr(operations, "BATCH", 3)
+    monkeypatch.setattr(batches, "BATCH", 3)
     refs, other = scene.each_state(), scene.send("refund")
     assert scene.calls.matching(Action("cancel"), CallFilter(task="charge")).count == 4
     assert scene.ask("cancel_all", task="charge") == 4
@@ -72,7 +72,7 @@ def test_an_action_needs_a_condition(app, action, conditions):
 
 
 def test_with_an_engine_others_write_between_the_batches(sync_scene, monkeypatch):
-    monkeypatch.setattr(operations, "BATCH", 2)
+    monkeypatch.setattr(batches, "BATCH", 2)
     scene, seen, later = sync_scene, [], []
     first, *_ = [scene.send() for _ in range(5)]
 

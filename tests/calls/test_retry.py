@@ -54,7 +54,7 @@ def test_from_step_runs_this_step_and_the_later_steps_again(app, trips):
 
 
 def test_retry_all_from_a_step_judges_each_dead_call(app, trips, monkeypatch, caplog):
-    monkeypatch.setattr("qstore.calls.operations.BATCH", 2)
+    monkeypatch.setattr("qstore.calls.batches.BATCH", 2)
     first = trips.start(trips.trip, "hotel")
     refused = [trips.start(trips.trip, "quote"), trips.start(trips.trip, "hotel", "unbook")]
     last = trips.start(trips.trip, "hotel")

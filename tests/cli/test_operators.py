@@ -129,7 +129,7 @@ def test_dead_letters_are_changed_in_batches(
             raise StoreBusy("locked")
         return change(self, ids)
 
-    monkeypatch.setattr("qstore.calls.operations.BATCH", 2)
+    monkeypatch.setattr("qstore.calls.batches.BATCH", 2)
     monkeypatch.setattr(LocalQueueRepository, method, record)
     command = "dead-letters", place, option, "--yes", "--store", "localqueue"
     assert run(*command, "-n", 3).startswith("localqueue: 3 ")

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import Engine, MetaData, create_engine
 
 from qstore import LocalQueueRepository, StoreBusy, TransportRepository, migrate, mount
-from qstore.calls import operations
+from qstore.calls import batches
 from tests.support.dashboard_calls import FORM, SAME_ORIGIN, act, add, call, confirm, contents, counted, text_of
 
 
@@ -59,7 +59,7 @@ def test_each_action_with_an_engine_on_the_file_of_a_named_queue(create: Any, tm
 def test_a_bulk_action_changes_only_what_its_confirmation_has_counted(
     create: Any, queue: LocalQueueRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(operations, "BATCH", 2)
+    monkeypatch.setattr(batches, "BATCH", 2)
     app, reason = create(), "a\nb & c+d\r\n"
     kept = [add(queue, dead="a\r\nb & c+d\r\n"), add(queue, dead=reason, kind="sms")]
     for _ in range(5):
@@ -120,7 +120,7 @@ def test_a_bulk_action_that_fails_midway_says_how_many_it_has_changed(
             raise StoreBusy("locked")
         return redrive(self, ids)
 
-    monkeypatch.setattr(operations, "BATCH", 2)
+    monkeypatch.setattr(batches, "BATCH", 2)
     monkeypatch.setattr(LocalQueueRepository, "redrive", failing)
     response = confirm(create(), "redrive", queue="localqueue")()
     assert response.status_code == 503

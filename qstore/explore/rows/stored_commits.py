@@ -4,14 +4,15 @@ import time
 from collections import Counter
 from typing import NamedTuple
 
-from qstore.calls.stored import StoredCall
+from qstore.calls.batches import calls_in
+from qstore.calls.places import rows_in
 from qstore.common.validation import HIGHEST_INTEGER
 from qstore.explore.rows.columns import as_text
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.statements import fetch
 
 BATCH = 200
-"""The most payloads that one statement returns."""
+"""The most dead letters that one statement returns."""
 
 SECONDS = 1.0
 """The time after which counting stops."""
@@ -30,17 +31,18 @@ def count_committed(reader: Reader, up_to: int) -> Committed:
     payload = reader.payload_column
     where = " AND ".join((f"{key} > :after AND {key} <= :last AND {payload} LIKE :mark", *reader.conditions))
     query = f"""
-        SELECT {key}, {reader.sql.undecoded("reason")}, {reader.sql.undecoded(payload)} FROM {{dead_letters}} AS m
+        SELECT {key}, {reader.sql.undecoded("reason")}, {reader.payload_size} FROM {{dead_letters}} AS m
          WHERE {where} ORDER BY {key} LIMIT {BATCH}"""
+    _, dead_letters, *_ = rows_in(reader.place, None).parts
     deadline = time.monotonic() + SECONDS
     by_reason = Counter[str]()
     after = -HIGHEST_INTEGER
     while True:
         _, rows = fetch(reader, query, 0, after=after, last=up_to, mark="%commit%")
-        for id, reason, text in rows:
-            call = StoredCall.parse(reader.place.name, id, text)
-            if call is not None and call.has_stored_commits:
-                by_reason[as_text(reason) or ""] += 1
+        reasons = {id: as_text(reason) or "" for id, reason, _ in rows}
+        for call in calls_in(reader.place, dead_letters, {id: size for id, _, size in rows}):
+            if call.has_stored_commits:
+                by_reason[reasons[call.id]] += 1
         if len(rows) < BATCH:
             return Committed(by_reason)
         if time.monotonic() >= deadline:
