@@ -14,14 +14,12 @@ INTERRUPTED = "An earlier attempt has committed, and has reported no result. Its
 class CommitMarks(Table):
     """Writes the field `committed` in messages, and `stored_commits` in dead letters."""
 
-    def mark(self, queue: str, id: int, claimed: bytes | str) -> None:
-        """Mark a call, in a transaction that has renewed its lease.
+    def mark(self, call: StoredCall) -> None:
+        """Mark a call, in a transaction that has locked its message.
 
-        `claimed` is the JSON of the message. The task can have changed the objects that the worker has parsed from it.
+        Parse `call` from the stored JSON, because the task can have changed the objects that it has got as arguments.
         """
-        call = StoredCall.parse(queue, id, claimed)
-        if call is not None:
-            self._update(call, "messages", call.with_mark())
+        self._update(call, "messages", call.with_mark())
 
     def replace_in_dead_letter(self, call: StoredCall) -> None:
         """Replace the mark of a call, if it has one, in the transaction that has made its dead letter."""

@@ -237,6 +237,12 @@ HIDE = Statement(f"""
 
 HIDE_HELD = Statement(f"{HIDE.text} AND {_IS_HELD}")
 
+HIDE_AND_REWRITE_HELD = Statement(f"""
+    UPDATE {{messages}} SET visible_at = {SERVER_MILLISECONDS} + CAST(:hidden AS bigint), ready = false,
+           payload_data = CAST(:payload_data AS text)
+     WHERE id = CAST(:id AS bigint) AND receipt_handle = CAST(:receipt AS text) AND {LIMIT_LOCK_WAIT} AND {_IS_HELD}
+""")
+
 # Does not change a message that is visible, so that a visibility timeout that has expired stays known.
 RELEASE = Statement(f"""
     UPDATE {{messages}} SET visible_at = {SERVER_MILLISECONDS}, ready = true, given_back = attempt

@@ -132,10 +132,14 @@ def extend(tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
     tx.change(statements.FORGET_GIVEN_BACK, id=id)
 
 
-def extend_strictly(tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
-    """Hide a message for longer. StaleReceipt unless it has this receipt and was not given back."""
+def extend_strictly(
+    tx: Transaction, receipt: Receipt, visibility_timeout: int, payload_data: str | None = None
+) -> None:
+    """Hide a message for longer, and replace its JSON if that is given. StaleReceipt as in `ack_strictly`."""
     id, uuid = receipt
-    if not tx.change(statements.HIDE_HELD, visible_at=milliseconds(tx.now()) + visibility_timeout, id=id, receipt=uuid):
+    statement = statements.HIDE_HELD if payload_data is None else statements.HIDE_AND_REWRITE_HELD
+    visible_at = milliseconds(tx.now()) + visibility_timeout
+    if not tx.change(statement, visible_at=visible_at, id=id, receipt=uuid, payload_data=payload_data):
         raise not_held_error(id, "extend", exists=tx.row(statements.EXISTS, id=id) is not None)
 
 

@@ -129,6 +129,11 @@ ACK_MANY_HELD = BatchStatement(_ACK_MANY.format(_IS_HELD.replace(":id", "{messag
 
 HIDE_HELD = Statement(f"{HIDE.text} AND {_IS_HELD}")
 
+HIDE_AND_REWRITE_HELD = Statement(f"""
+    UPDATE {{messages}} SET visible_at = :visible_at, payload_data = :payload_data
+      WHERE id = :id AND receipt_handle = :receipt AND {_IS_HELD}
+""")
+
 # Takes the number of deliveries from the message, because a receipt does not contain it.
 MARK_GIVEN_BACK = Statement(
     "INSERT OR REPLACE INTO {given_back} (id, attempt) SELECT id, attempt FROM {messages} WHERE id = :id"
