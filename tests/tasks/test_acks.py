@@ -10,6 +10,8 @@ from sqlalchemy import Engine, create_engine, event, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore import AsyncWorker, StoreBusy, Worker  # noqa: F401  a later import would keep the patched `INTERVAL`
+from qstore.worker.delivery import State
+from qstore.worker.store.acks import Acks
 from qstore.worker.store.queue import Queue
 from tests.support.application import BOTH_KINDS, Note
 from tests.support.conditions import wait_until
@@ -52,6 +54,31 @@ def test_tasks_that_use_no_session_are_acked_and_recorded_together(each_app, bat
     task.send_many(each_app.engine, [{"value": number} for number in range(20)])
     assert (each_app.drain(), batches, each_app.waiting()) == (20, [20], [])
     assert successes(each_app) == before + 20
+
+
+def test_a_thread_whose_ack_is_stored_leaves_later_acks_to_their_threads(app, monkeypatch):
+    """Otherwise, the threads that one batch has served would each send a small batch, and claim one by one."""
+    add_if_needed = Acks.add_if_needed
+    acked = []
+    later_states = []
+
+    def add_beside_a_late_thread(acks, delivery):
+        add_if_needed(acks, delivery)
+        if acked:
+            acks.send(acked)
+            later_states.append(delivery.state)
+        acked.append(delivery)
+
+    @app.task()
+    def commit(session: Session, text: str) -> None:
+        session.add(Note(text=text))
+        session.commit()
+
+    monkeypatch.setattr(Acks, "add_if_needed", add_beside_a_late_thread)
+    monkeypatch.setattr("qstore.worker.background.renewal.INTERVAL", 1000)
+    commit.send_many(app.engine, [{"text": "first"}, {"text": "second"}])
+    assert app.drain(concurrency=1) == 2
+    assert later_states == [State.FINISHED]
 
 
 def test_a_scoped_session_joins_the_ack_only_if_the_task_has_touched_it(app, batches):
