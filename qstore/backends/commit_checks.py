@@ -1,6 +1,9 @@
 """Finds out, just before a commit, whether the transaction has written, and which settings end with it."""
 
+from functools import lru_cache
 from typing import NamedTuple
+
+from sqlalchemy import Executable, column, text
 
 from qstore.backends.database.error_kinds import noting_store_errors
 from qstore.backends.timeouts import READ_SETTINGS, TransactionSettings
@@ -20,5 +23,12 @@ def examine(writes: Writes) -> Examined:
     if connection.dialect.name != "postgresql":
         return Examined(writes.exist(), None)
     with noting_store_errors(connection.engine):
-        *settings, has_written = connection.exec_driver_sql(f"{READ_SETTINGS}, {writes.condition}").one()
+        *settings, has_written = connection.execute(_query(writes.condition)).one()
     return Examined(has_written, TransactionSettings.of(*settings))
+
+
+@lru_cache(maxsize=16)
+def _query(condition: str) -> Executable:
+    """Name the columns, because SQLAlchemy otherwise describes the result again for each execution."""
+    names = ("role", "search_path", "lock_timeout", "statement_timeout", "has_written")
+    return text(f"{READ_SETTINGS}, {condition}").columns(*map(column, names))
