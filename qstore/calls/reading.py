@@ -92,7 +92,7 @@ class CallReader:
 
     def statuses(self, refs: Iterable[str], filter: CallFilter = ALL) -> list[CallStatus]:
         """Return the status of each of these calls that is known, and matches a filter."""
-        found = []
+        found = list[CallStatus]()
         for queue, ids in self._ids_by_queue(refs):
             if filter.queue not in (None, queue.name):
                 continue

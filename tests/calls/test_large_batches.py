@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from qstore.calls import batches, deleting
+from qstore.calls import batches, deleting, ending
 from qstore.calls.filter import CallFilter
 from qstore.calls.selection import Action
 
@@ -52,7 +52,7 @@ def test_a_deletion_of_all_dead_letters_reads_one_batch_at_a_time(sync_scene, mo
     for _ in range(5):
         store(sync_scene, LARGE)
         sync_scene.queue.dead_letter(sync_scene.take(), "KeyError")
-    end_calls = Mock(wraps=deleting.end_calls)
+    end_calls = Mock(wraps=ending.end_calls)
     monkeypatch.setattr(deleting, "end_calls", end_calls)
     stores = sync_scene.tasks.stores
     repository = stores.transport if sync_scene.is_ordered else stores.localqueue
