@@ -65,8 +65,11 @@ def ways(engine, view):
         with engine.connect() as connection:
             return connection.execute(text(query) if isinstance(query, str) else query).all()
 
+    def beside(query, plain):
+        return lambda: fetch(query), lambda: fetch(plain)
+
     def count(model, condition, plain):
-        return lambda: fetch(select(func.count()).select_from(model).where(condition)), lambda: fetch(plain)
+        return beside(select(func.count()).select_from(model).where(condition), plain)
 
     def frame(read, plain):
         return read, lambda: pd.read_sql(text(plain), engine)
@@ -74,6 +77,8 @@ def ways(engine, view):
     def sql_view(query, plain):
         return lambda: pd.read_sql(text(query), view.engine), lambda: pd.read_sql(text(plain), engine)
 
+    bare = message.payload["order_id"]
+    order_id = f"CAST({field('payload_data', 'order_id')} AS {'SIGNED' if engine.name == 'mysql' else 'BIGINT'})"
     ready = f"SELECT count(*) FROM {QUEUE} WHERE visible_at <= {now}"
     of_ada = f"WHERE {field('payload_data', 'data', 'to')} = 'ada7'"
     by_group = f"SELECT group_id, count(*), min(seq) FROM {MESSAGES} GROUP BY group_id"
@@ -81,6 +86,20 @@ def ways(engine, view):
         "model: state": count(message, message.state == "ready", ready),
         "model: _utc": count(message, message.visible_at_utc <= datetime.now(UTC), ready),
         "model: is_expired": count(entry, entry.is_expired, f"SELECT count(*) FROM {KV} WHERE expires_at <= {now}"),
+        "bare field: number": count(message, bare == 17, f"SELECT count(*) FROM {QUEUE} WHERE {order_id} = 17"),
+        "bare field: sum": beside(select(func.sum(bare)), f"SELECT sum({order_id}) FROM {QUEUE}"),
+        "bare field: order_by": beside(
+            select(message.id).order_by(bare).limit(10), f"SELECT id FROM {QUEUE} ORDER BY {order_id} LIMIT 10"
+        ),
+        "bare field: group_by": beside(
+            select(bare, func.count()).group_by(bare), f"SELECT {order_id}, count(*) FROM {QUEUE} GROUP BY 1"
+        ),
+        "bare field: in_": count(message, bare.in_([1, 2]), f"SELECT count(*) FROM {QUEUE} WHERE {order_id} IN (1, 2)"),
+        "bare field: truth": count(message, bare, f"SELECT count(*) FROM {QUEUE} WHERE {order_id} <> 0"),
+        "bare field: arithmetic": count(
+            message, bare % 2 == 0, f"SELECT count(*) FROM {QUEUE} WHERE {order_id} % 2 = 0"
+        ),
+        "bare field: selected": beside(select(bare), f"SELECT {order_id} FROM {QUEUE}"),
         "model: nested field": count(
             published,
             published.payload["data"]["to"] == "ada7",
@@ -118,6 +137,14 @@ def seconds(function):
     return time.perf_counter() - began
 
 
+def compare(pairs, rounds, only):
+    for name, sides in pairs.items():
+        if re.search(only, name):
+            times = [[seconds(side) for side in sides] for _ in range(rounds)]
+            ours, plain = map(min, zip(*times, strict=True))
+            print(f"{name:26} {ours * 1000:7.1f} ms, plain {plain * 1000:7.1f} ms: {ours / plain:5.1f}", flush=True)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("url")
@@ -129,11 +156,7 @@ def main():
     engine = create_engine(options.url)
     fill(engine, options.rows, in_batches=options.batches)
     with qstore.open_view(engine) as view:
-        for name, sides in ways(engine, view).items():
-            if re.search(options.only, name):
-                rounds = [[seconds(side) for side in sides] for _ in range(options.rounds)]
-                ours, plain = map(min, zip(*rounds, strict=True))
-                print(f"{name:26} {ours * 1000:7.0f} ms, plain {plain * 1000:6.0f} ms: {ours / plain:5.1f}", flush=True)
+        compare(ways(engine, view), options.rounds, options.only)
     engine.dispose()
 
 
