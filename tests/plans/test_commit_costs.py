@@ -103,11 +103,11 @@ def test_statements_on_sqlite(file, tmp_path):
 
 @pytest.mark.postgresql
 def test_statements_on_postgresql(tmp_path):
-    """BEGIN, the row, the role, the renewal with the mark, COMMIT. Then BEGIN, the ack with its record, COMMIT."""
+    """BEGIN, the row, the role, the renewal with the mark, COMMIT. Then the ack with its record."""
     url = postgres.empty_database()
     found = in_fresh_process(statements_of_a_call, url, tmp_path / "counter")
     postgres.drop(url)
-    assert found == 8
+    assert found == 6
 
 
 def test_trips_to_the_thread_of_aiosqlite(file):

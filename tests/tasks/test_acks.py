@@ -3,6 +3,8 @@
 import threading
 from collections import Counter
 from contextvars import ContextVar
+from time import monotonic
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -10,7 +12,7 @@ from sqlalchemy import Engine, create_engine, event, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore import AsyncWorker, StoreBusy, Worker  # noqa: F401  a later import would keep the patched `INTERVAL`
-from qstore.worker.delivery import State
+from qstore.worker.processor import MessageProcessor
 from qstore.worker.store.acks import Acks
 from qstore.worker.store.queue import Queue
 from tests.support.application import BOTH_KINDS, Note
@@ -54,31 +56,6 @@ def test_tasks_that_use_no_session_are_acked_and_recorded_together(each_app, bat
     task.send_many(each_app.engine, [{"value": number} for number in range(20)])
     assert (each_app.drain(), batches, each_app.waiting()) == (20, [20], [])
     assert successes(each_app) == before + 20
-
-
-def test_a_thread_whose_ack_is_stored_leaves_later_acks_to_their_threads(app, monkeypatch):
-    """Otherwise, the threads that one batch has served would each send a small batch, and claim one by one."""
-    add_if_needed = Acks.add_if_needed
-    acked = []
-    later_states = []
-
-    def add_beside_a_late_thread(acks, delivery):
-        add_if_needed(acks, delivery)
-        if acked:
-            acks.send(acked)
-            later_states.append(delivery.state)
-        acked.append(delivery)
-
-    @app.task()
-    def commit(session: Session, text: str) -> None:
-        session.add(Note(text=text))
-        session.commit()
-
-    monkeypatch.setattr(Acks, "add_if_needed", add_beside_a_late_thread)
-    monkeypatch.setattr("qstore.worker.background.renewal.INTERVAL", 1000)
-    commit.send_many(app.engine, [{"text": "first"}, {"text": "second"}])
-    assert app.drain(concurrency=1) == 2
-    assert later_states == [State.FINISHED]
 
 
 def test_a_scoped_session_joins_the_ack_only_if_the_task_has_touched_it(app, batches):
@@ -244,6 +221,37 @@ def test_one_statement_acks_and_records_a_call_without_a_session(on_server):
     [ack] = [number for number, each in enumerate(statements) if "INSERT" in each and "activity_attempts" in each]
     assert "DELETE FROM" in statements[ack]
     assert successes(app) == 1
+
+
+def test_the_wait_for_an_ack_does_not_shrink_the_prefetch(on_server, monkeypatch):
+    """Otherwise, the threads of tasks that commit would claim their calls one by one."""
+    app = on_server
+    slow_ack = 1000
+    waits = []
+    processors = []
+    send = Acks.send
+    handle = MessageProcessor.handle
+
+    def send_slowly(acks):
+        send(acks)
+        waits.append(slow_ack)
+
+    def note_and_handle(processor, deliveries):
+        processors.append(processor)
+        handle(processor, deliveries)
+
+    @app.task()
+    def commit(session: Session) -> None:
+        session.add(Note(text="stored"))
+        session.commit()
+
+    monkeypatch.setattr("qstore.worker.processor.time", SimpleNamespace(monotonic=lambda: monotonic() + sum(waits)))
+    monkeypatch.setattr(Acks, "send", send_slowly)
+    monkeypatch.setattr(MessageProcessor, "handle", note_and_handle)
+    commit.send(app.engine)
+    assert app.drain(queues=["default"]) == 1
+    assert waits == [slow_ack]
+    assert processors[0].usual_duration < slow_ack / 2
 
 
 def test_a_locked_history_holds_up_no_ack(on_server, caplog):

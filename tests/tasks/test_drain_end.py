@@ -80,7 +80,7 @@ def test_a_drain_waits_until_an_acked_call_has_freed_its_slot(each_app, race, mo
 
     def add_and_send(acks, delivery):  # as if another thread had ended its batch
         add_if_needed(acks, delivery)
-        acks.send([delivery])
+        acks.send()
 
     @app.task(limit=Limit(at_once=1))
     def upload() -> None:
