@@ -1,13 +1,10 @@
 """After a committed write on SQLite, a task takes the write lock only when it writes again."""
 
 from collections.abc import Callable
-from typing import Any
 
-from sqlalchemy import Connection, event
-from sqlalchemy.engine.cursor import FullyBufferedCursorFetchStrategy
+from sqlalchemy import Connection
 
 from qstore.backends.sqlite.host_transaction import before_locking, is_in_transaction, may_have_write_lock
-from qstore.backends.statement_kinds import Kind, classify
 from qstore.backends.tracking import Writes
 
 
@@ -27,28 +24,12 @@ class FirstWrite:
             take_lock()
             return
         before_locking[connection] = self._lock
-        event.listen(connection, "before_cursor_execute", self._before_statement)
-        event.listen(connection, "after_cursor_execute", self._after_statement)
+        self._writes.tracker.before_write = self._lock
 
     def end(self) -> None:
         """Stop waiting for a write."""
         before_locking.pop(self._connection, None)
-
-    def _before_statement(
-        self, connection: Connection, _cursor: object, statement: str, _parameters: object, context: Any, _many: bool
-    ) -> None:
-        if connection not in before_locking or statement == "BEGIN":  # a store begins a transaction for its reads
-            return
-        is_streamed = context is not None and context.execution_options.get("stream_results", False)
-        facts = classify(statement)
-        if facts.may_write or facts.kind is Kind.SAVEPOINT or is_streamed:
-            self._lock()
-
-    def _after_statement(
-        self, connection: Connection, cursor: Any, _statement: str, _parameters: object, context: Any, _many: bool
-    ) -> None:
-        if connection in before_locking and context is not None and cursor.description is not None:
-            context.cursor_fetch_strategy = FullyBufferedCursorFetchStrategy(cursor)
+        self._writes.tracker.before_write = None
 
     def _lock(self) -> None:
         self.end()

@@ -46,6 +46,8 @@ class Tracker(Observer):
 
     on_end: Callable[[], None] | None = None
     """Called before a statement that would end the transaction, and on SQLite before one that finds it ended."""
+    before_write: Callable[[], None] | None = None
+    """On SQLite, called before a write, a savepoint or a streamed read. While it is set, other reads fetch all rows."""
     has_failed = False
     """Whether the last statement has failed. SQLite can then have rolled back by itself."""
     _writes = 0
@@ -107,6 +109,8 @@ class Tracker(Observer):
             is_counted = facts.kind is Kind.ROWS  # SQLAlchemy otherwise forgets the `rowcount` of an INSERT
             return (facts, None), {**options, "preserve_rowcount": True} if is_counted else options
         self.notice_end(connection)
+        if self.before_write is not None and _needs_write_lock(statement, facts, options):
+            self.before_write()
         earlier = None
         if facts.kind is Kind.SCHEMA:
             earlier = schema_version(connection)
@@ -166,11 +170,19 @@ class Tracker(Observer):
     def _note_result(self, connection: Connection, facts: Classified, result: CursorResult[Any]) -> None:
         """Remember a result whose rows are still in the database. SQLite's sync driver always leaves them there."""
         is_lazy = self._is_sqlite and not connection.dialect.is_async
-        if is_lazy and facts.may_write:  # it counts the rows of RETURNING only when the last one is fetched
+        # The driver counts the rows of RETURNING only when the last one is fetched.
+        if is_lazy and (facts.may_write or self.before_write is not None):
             OpenCursor(result).fetch_rest()
         elif is_lazy or result.context.execution_options.get("stream_results"):
             held = [known for known in self._open_results if known.cursor() is not None]
             self._open_results = (*held, _OpenResult(ref(OpenCursor(result)), connection.get_transaction()))
+
+
+def _needs_write_lock(statement: str, facts: Classified, options: Any) -> bool:
+    if statement == "BEGIN":  # a store begins a transaction for its reads
+        return False
+    is_streamed = bool(options.get("stream_results") or options.get("yield_per"))
+    return facts.may_write or facts.kind is Kind.SAVEPOINT or is_streamed
 
 
 def tracker_of(connection: Connection) -> Tracker:

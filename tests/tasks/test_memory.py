@@ -8,9 +8,10 @@ import weakref
 from contextlib import contextmanager, suppress
 
 import pytest
+from sqlalchemy.orm import Session
 
 import qstore
-from tests.support.application import message
+from tests.support.application import Note, message
 from tests.support.conditions import wait_until
 from tests.support.workflows import pass_sleeps, step_with, workflow
 
@@ -151,3 +152,21 @@ def test_a_run_that_times_out_frees_its_variables(each_app, videos, time_out):
     pass_sleeps(app)
 
     wait_until(lambda: videos[0]() is None)  # the worker does not wait for a thread that it has abandoned
+
+
+@pytest.mark.parametrize("commits", [0, 1, 2])
+def test_a_call_frees_its_session(app, videos, commits):
+    """A session that waits for the collector keeps its call's message, which can have megabytes."""
+    sessions = []
+
+    @app.task()
+    def publish(session: Session) -> None:
+        sessions.append(weakref.ref(session))
+        for number in range(commits):
+            session.add(Note(text=f"part {number}"))
+            session.commit()
+        session.add(Note(text="published"))
+
+    publish.send(app.engine)
+    assert app.drain() == 1
+    assert sessions[0]() is None
