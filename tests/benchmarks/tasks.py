@@ -13,6 +13,7 @@ from pathlib import Path
 from statistics import median
 
 from tests.benchmarks import racing
+from tests.benchmarks.bare_worker import BareWorker
 from tests.benchmarks.lines import Line, at_most, plain, slower
 from tests.benchmarks.measuring import Scale, interleaved
 from tests.benchmarks.racing import LAST_ACKS, Contenders, Results
@@ -21,17 +22,20 @@ from tests.benchmarks.task_queues import Application, AsyncQstore, Huey, PgQueue
 __all__ = ["lines"]
 
 SYNC, ASYNC = "qstore", "qstore, async"
+FLOOR = "sqlalchemy, the floor"
+OURS = {SYNC: Qstore, ASYNC: AsyncQstore}
 CONTENDERS: Contenders = {
-    "PostgreSQL": {SYNC: Qstore, ASYNC: AsyncQstore, "pgqueuer": PgQueuer, "procrastinate": Procrastinate},
-    "SQLite": {SYNC: Qstore, ASYNC: AsyncQstore, "huey": Huey},
+    "PostgreSQL": {**OURS, "pgqueuer": PgQueuer, "procrastinate": Procrastinate, FLOOR: BareWorker},
+    "SQLite": {**OURS, "huey": Huey, FLOOR: BareWorker},
 }
 
 CPU = "empty task, CPU"
 STATEMENTS = "statements"
 ROW = "task with a row"
 COMMIT = "with `commit()`"
+COMMIT_CPU = "with `commit()`, CPU"
 SEND = "send"
-UNITS = {CPU: (1, " µs"), STATEMENTS: (1, ""), ROW: (1, " µs"), COMMIT: (1, " µs"), SEND: (1, " µs")}
+UNITS = {CPU: (1, " µs"), STATEMENTS: (1, "")} | dict.fromkeys((ROW, COMMIT, COMMIT_CPU, SEND), (1, " µs"))
 """The columns of the table in docs/benchmarks.md, with the divisor and the unit of their figures."""
 
 LIMITS = {
@@ -53,26 +57,31 @@ def lines(directory: Path, scale: Scale) -> Iterator[Line]:
 
 def _race(applications: dict[str, Application], scale: Scale) -> Results:
     results: Results = defaultdict(lambda: defaultdict(list))
-    for _ in range(scale.of(3, 1)):
-        for name, application in applications.items():
+    queues = {name: application for name, application in applications.items() if name != FLOOR}
+    for _ in range(scale.of(5, 1)):
+        for name, application in queues.items():
             cpu, statements, _elapsed = _backlog(application, "nothing", scale.of(1500, 400))
             results[CPU][name].append(cpu)
             if application.engine.name == "postgresql":
                 results[STATEMENTS][name].append(statements)
-            results[ROW][name].append(_adding_rows(application, "row", scale.of(300, 100)))
-            results[COMMIT][name].append(_adding_rows(application, application.committing_task, scale.of(300, 100)))
-    results[SEND] = _sends(applications, scale)  # last, because no worker takes these calls
+            _cpu, elapsed = _adding_rows(application, "row", scale.of(600, 100))
+            results[ROW][name].append(elapsed)
+        for name, application in applications.items():
+            cpu, elapsed = _adding_rows(application, application.committing_task, scale.of(600, 100))
+            results[COMMIT][name].append(elapsed)
+            results[COMMIT_CPU][name].append(cpu)
+    results[SEND] = _sends(queues, scale)  # last, because no worker takes these calls
     return results
 
 
-def _adding_rows(application: Application, task: str, calls: int) -> float:
-    """Run a backlog of tasks that each add a row. Returns the elapsed time for each call."""
+def _adding_rows(application: Application, task: str, calls: int) -> tuple[float, float]:
+    """Run a backlog of tasks that each add a row. Returns the CPU time and the elapsed time for each call."""
     before = racing.rows(application)
-    _cpu, _statements, elapsed = _backlog(application, task, calls)
+    cpu, _statements, elapsed = _backlog(application, task, calls)
     added = racing.rows(application) - before
     if added != calls:
         raise RuntimeError(f"the tasks of {type(application).__name__} added {added} rows, expected {calls}")
-    return elapsed
+    return cpu, elapsed
 
 
 def _backlog(application: Application, task: str, calls: int) -> tuple[float, float, float]:
@@ -111,7 +120,7 @@ def _compared(database: str, results: Results) -> Iterator[Line]:
     for name, rounds in results[STATEMENTS].items():
         limit = MOST_STATEMENTS if name in (SYNC, ASYNC) else None
         yield plain(f"{database}, empty task, {name}", median(rounds), "statements", limit)
-    for column in (CPU, ROW, COMMIT, SEND):
+    for column in (CPU, ROW, COMMIT, COMMIT_CPU, SEND):
         for ours in (SYNC, ASYNC):
             for peer in (name for name in results[column] if name not in (SYNC, ASYNC)):
                 limit = LIMITS.get((database, column, ours, peer))
