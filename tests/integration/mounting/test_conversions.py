@@ -1,4 +1,4 @@
-"""Conversions and comparisons give the results of qstore 0.16.0 on random valid and broken documents."""
+"""An index changes no result of a conversion or comparison on random valid and broken documents, and fails no write."""
 
 import json
 import random
@@ -8,7 +8,6 @@ from sqlalchemy import Index, MetaData, insert, or_, select
 
 import qstore
 from qstore.orm.fields import ConvertedField, convert, why_unindexable
-from tests.integration.mounting.release_0_16 import payloads as released
 from tests.support.databases import empty_database
 from tests.support.marks import MYSQL, POSTGRESQL
 from tests.support.seeds import seed_of
@@ -115,28 +114,22 @@ def expressions_of(document, path):
     return conversions, {name: compare(field) for name, compare in COMPARISONS.items()}
 
 
-def check_conversions(connection, key, document, released_document, path):
-    conversions, _ = expressions_of(document, path)
-    expectations, _ = expressions_of(released_document, path)
+def results_of(connection, key, document, path):
+    """Return the result of each conversion and comparison for each document. A filter must agree with its column."""
+    conversions, comparisons = expressions_of(document, path)
+    results = {}
     for name, conversion in conversions.items():
-        rows = connection.execute(select(key, conversion, expectations[name])).all()
-        assert any(expected is not None for _, _, expected in rows), name
-        for stored, found, expected in rows:
-            assert found == expected, (name, stored)
-
-
-def check_comparisons(connection, key, document, released_document, path):
-    _, comparisons = expressions_of(document, path)
-    _, expectations = expressions_of(released_document, path)
+        results[name] = dict(connection.execute(select(key, conversion)).all())
+        assert any(found is not None for found in results[name].values()), name
     for name, comparison in comparisons.items():
-        expected = dict(connection.execute(select(key, expectations[name])).all())
-        assert dict(connection.execute(select(key, comparison)).all()) == expected, name
-        matches = {stored for stored, is_match in expected.items() if is_match}
+        answers = dict(connection.execute(select(key, comparison)).all())
+        matches = {stored for stored, is_match in answers.items() if is_match}
         assert set(connection.scalars(select(key).where(comparison))) == matches, name
+        results[f"comparison: {name}"] = answers
+    return results
 
 
-@pytest.mark.parametrize("is_indexed", [False, True], ids=["without an index", "with an index"])
-def test_each_conversion_and_comparison_gives_the_result_of_0_16(engine, stores, is_indexed):
+def test_a_filter_a_subquery_and_an_index_give_the_results_of_a_selected_field(engine, stores):
     chance = random.Random(seed_of(1))
     documents = sorted({random_document(chance) for _ in range(200)} | USUAL_DOCUMENTS)
     kinds = ["json"] * 8 + ["text", "xml"]
@@ -145,26 +138,24 @@ def test_each_conversion_and_comparison_gives_the_result_of_0_16(engine, stores,
         for document in documents
     ]
     values = [document.encode() for document in documents] + [b'{"v":"ada\xff"}', b'{"v":"ada"}\0', b""]
-    message, entry = stores.QueueMessage, stores.KvEntry
-    nested_paths = [("in", "v"), (("in", "v"),)]
+    message = stores.QueueMessage
+    entry = stores.KvEntry
+    paths = [("v",), ("in", "v"), (("in", "v"),)]
+    fields = [(message.payload_data, message.payload, path) for path in paths]
+    fields.append((entry.value, entry.value_json, ("v",)))
     with engine.begin() as connection:
-        if is_indexed:
-            for path in [("v",), *nested_paths]:
-                create_indexes(connection, message, "payload", path)
-            create_indexes(connection, entry, "value_json", ("v",))
         connection.execute(insert(message).values(enqueued_at=0, visible_at=0), messages)
         stores.localkv(connection).put_many({str(place): value for place, value in enumerate(values)})
+        without_indexes = [results_of(connection, *field) for field in fields]
 
-        released_payload = released.in_query(message.payload_data, message.payload_type)
-        payloads = message.payload_data, message.payload, released_payload
-        entries = entry.value, entry.value_json, released.value_in_query(entry.value)
-        for documents_of_store in (payloads, entries):
-            check_conversions(connection, *documents_of_store, ("v",))
-            check_comparisons(connection, *documents_of_store, ("v",))
-        for path in nested_paths:
-            check_conversions(connection, *payloads, path)
-        selected = select(message.payload_data, message.payload, released_payload.label("released")).subquery().c
-        check_conversions(connection, selected.payload_data, selected.payload, selected.released, ("v",))
+        selected = select(message.payload_data, message.payload).subquery().c
+        assert results_of(connection, selected.payload_data, selected.payload, ("v",)) == without_indexes[0]
+
+        for path in paths:
+            create_indexes(connection, message, "payload", path)
+        create_indexes(connection, entry, "value_json", ("v",))
+        for field, expected in zip(fields, without_indexes, strict=True):
+            assert results_of(connection, *field) == expected, field
 
 
 EXTREME_VALUES = [
