@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.versions import RELEASES, ROOT, lay_out, need_commit, unpack
+from tests.releases.versions import CHECKED, RELEASES, ROOT, lay_out, need_commit, unpack
 from tests.support.marks import exhaustive_except
 
 
-@pytest.fixture(scope="session", params=exhaustive_except(RELEASES[-1:], RELEASES))
+@pytest.fixture(scope="session", params=exhaustive_except(RELEASES[-1:], CHECKED))
 def release(request: pytest.FixtureRequest) -> str:
-    """The commit of each release."""
+    """The commit of each checked release."""
     need_commit(request.param)
     return str(request.param)
 

@@ -29,8 +29,15 @@ RELEASES = [
     "299be6ba",  # 0.14.0
     "5675a790",  # 0.15.0
     "f1658daf",  # 0.16.0
+    "69344493",  # 0.17.0
 ]
-"""The commit of each release. The tests of stored data run for each of them."""
+"""The commit of each release."""
+
+FIRST_OF_FORMATS = ["02f065f", "11ec57e", "96f4214", "392be8a", "1878be91"]
+"""The releases that have added a revision, a layout of exports, or a database."""
+
+CHECKED = RELEASES if os.environ.get("QSTORE_TEST_RELEASES") == "all" else [*FIRST_OF_FORMATS, RELEASES[-1]]
+"""The releases whose stored data the tests open."""
 
 ROOT = Path(__file__).parents[2]
 
