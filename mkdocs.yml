@@ -92,6 +92,8 @@ nav:
           - replay.md
           - resources.md
           - drivers.md
+          - model-rules.md
+          - frameworks.md
       - API:
           - api.md
           - api/stores.md

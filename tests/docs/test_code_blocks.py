@@ -15,6 +15,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
 from unittest import mock
@@ -27,7 +28,7 @@ from qstore.repository import Repository
 from tests.docs.preparations import PREPARATIONS, mysql_server, server
 from tests.support.conditions import PATIENCE
 from tests.support.dashboard_requests import check_mounts, one_visit
-from tests.support.manual import ROOT, RUNNABLE, Block, blocks_to_run
+from tests.support.manual import ESSENTIALS, ROOT, RUNNABLE, Block, blocks_of, blocks_to_run
 from tests.support.programs import run
 
 INSTALLATION = ("git clone ", "pip ", "python3 -m venv ", ".venv/bin/")
@@ -48,20 +49,35 @@ main()
 
 
 @pytest.fixture
-def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
-    """An empty directory, and the module in which the Python blocks run."""
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """The empty directory in which the reader works."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("PATH", os.path.dirname(sys.executable), prepend=os.pathsep)
-    before = set(sys.modules)
-    session = ModuleType("reader")
-    del session.__spec__  # otherwise, a traceback warns that the module has no loader
-    sys.modules["reader"] = session  # pydantic and SQLAlchemy look up annotations there
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # a reader has no plugins, and they load slowly
     with mock.patch.dict(os.environ):
-        yield session
-    for name in set(sys.modules) - before:
-        if str(getattr(sys.modules[name], "__file__", "")).startswith(str(tmp_path)) or name == "reader":
-            _close_all(sys.modules.pop(name))
+        yield tmp_path
+
+
+@pytest.fixture
+def reader(folder: Path) -> Iterator[ModuleType]:
+    with _new_script(folder) as script:
+        yield script
+
+
+@contextmanager
+def _new_script(folder: Path) -> Iterator[ModuleType]:
+    """Yield the module in which the Python blocks run. Afterwards, forget the modules of the folder."""
+    before = set(sys.modules)
+    script = ModuleType("reader")
+    del script.__spec__  # otherwise, a traceback warns that the module has no loader
+    sys.modules["reader"] = script  # pydantic and SQLAlchemy look up annotations there
+    try:
+        yield script
+    finally:
+        for name in set(sys.modules) - before:
+            if str(getattr(sys.modules[name], "__file__", "")).startswith(str(folder)) or name == "reader":
+                _close_all(sys.modules.pop(name))
 
 
 def _close_all(module: ModuleType) -> None:
@@ -125,8 +141,32 @@ def test_code_blocks_run_in_the_order_of_their_page(
         pytest.skip("the program sqlite3 is not on PATH")
     if page.stem in PREPARATIONS:
         PREPARATIONS[page.stem]()
+    _run_blocks(blocks_to_run(page), reader, capfd)
+    if page.stem == "dashboard":
+        check_mounts(vars(reader))
+    elif page.stem == "application":
+        _check_requests()
+    elif page.stem == "coming-from":
+        _check_worker_in_litestar(reader)
+    elif page.stem == "README":
+        assert _run_command("alembic check") == 0
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("restored_logging")
+def test_the_essentials_run_in_their_order_in_one_folder(folder: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    """Each page is a new script, which finds only the files and the rows that the earlier pages have left."""
+    for page in ESSENTIALS:
+        for library in LIBRARIES.get(page.stem, ()):
+            pytest.importorskip(library, reason="the extra test-all contains it")
+    for page in ESSENTIALS:
+        with _new_script(folder) as script:
+            _run_blocks(blocks_of(page), script, capfd)
+
+
+def _run_blocks(blocks: list[Block], reader: ModuleType, capfd: pytest.CaptureFixture[str]) -> None:
     output, previous = "", ""
-    for block in blocks_to_run(page):
+    for block in blocks:
         place = f"{block.page.relative_to(ROOT)}:{block.line}"
         if block.title is not None:
             Path(block.title).parent.mkdir(parents=True, exist_ok=True)
@@ -146,14 +186,6 @@ def test_code_blocks_run_in_the_order_of_their_page(
         elif block.language == "text" and previous in ("python", "sh"):
             assert _comparable(block.code, previous) == _comparable(output, previous), place
         previous = block.language
-    if page.stem == "dashboard":
-        check_mounts(vars(reader))
-    elif page.stem == "application":
-        _check_requests()
-    elif page.stem == "coming-from":
-        _check_worker_in_litestar(reader)
-    elif page.stem == "README":
-        assert _run_command("alembic check") == 0
 
 
 def _check_requests() -> None:
@@ -161,7 +193,7 @@ def _check_requests() -> None:
     from fastapi.testclient import TestClient
 
     with TestClient(importlib.import_module("api").app) as client:
-        assert client.post("/orders/17").json() == "confirmed"
+        assert client.post("/orders").json() == "order 1 is confirmed"
     flask = importlib.import_module("newsletter")
     assert flask.app.test_client().post("/subscribers/ada").status_code == 200
     assert flask.create_worker().drain() == 1

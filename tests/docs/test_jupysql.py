@@ -19,7 +19,8 @@ for cell in sys.argv[1:]:
 
 SET_UP = """
 import qstore
-from shop import confirm, engine
+from shop import Base, confirm, engine
+Base.metadata.create_all(engine)
 confirm.send(engine, order_id=17)
 view = qstore.open_view("shop.sqlite")
 """

@@ -49,7 +49,7 @@ def test_the_essentials_are_numbered_and_take_an_hour_to_read() -> None:
     in_menu = re.findall(r'- "(\d+)\. (.+)": (.+)', text_of(ROOT / "mkdocs.yml"))
     assert in_index == in_menu
     words = sum(len(text_of(DOCS / page).split()) for _, _, page in in_index)
-    assert 0 < words <= 15_000
+    assert 0 < words <= 12_000
 
 
 def test_a_page_shows_each_picture() -> None:

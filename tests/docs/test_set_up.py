@@ -30,7 +30,7 @@ def load(monkeypatch):
     urls = {
         "sqlite+aiosqlite:///chat.sqlite": async_url(url),
         "sqlite:///chat.sqlite": url,
-        "sqlite:///shop.sqlite": url,
+        "sqlite:///orders.sqlite": url,
     }
 
     def load(page, text, name):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 __all__ = [
     "DOCS",
+    "ESSENTIALS",
     "PAGES",
     "README",
     "ROOT",
@@ -57,6 +58,9 @@ def blocks_of(page: Path) -> list[Block]:
     return blocks
 
 
+ESSENTIALS = [DOCS / name for name in re.findall(r"(?m)^\d+\. \[.+]\((.+)\)$", text_of(DOCS / "index.md"))]
+"""The numbered pages of the index, in their order."""
+
 TUTORIAL = DOCS / "getting-started.md"
 
 CONTINUES = {
@@ -69,7 +73,7 @@ CONTINUES = {
 AFTER_THE_TUTORIAL = {"analysis", "monitoring", "troubleshooting"}
 """Pages that also use the calls which the tutorial has sent."""
 
-CONTINUES_THE_DATA_LAYER = {"coming-from-redis", "keys", "models", "notebooks", "queues", "typed-cache"}
+CONTINUES_THE_DATA_LAYER = {"coming-from-redis", "keys", "model-rules", "models", "queues", "typed-cache"}
 """Pages that import the `database.py` of the tutorial for the data layer, with empty tables."""
 
 
@@ -79,16 +83,18 @@ def blocks_to_run(page: Path) -> list[Block]:
     if page.stem == "migrations":
         set_up = takewhile(lambda block: block.title or block.language == "sh", data_layer)
         return [*set_up, *blocks_of(page)]
+    if page.stem == "notebooks":
+        return [*data_layer, *blocks_of(DOCS / "models.md"), *blocks_of(page)]
     if page.stem in CONTINUES_THE_DATA_LAYER:
         [database] = [block for block in data_layer if block.title == "database.py"]
         create_tables = "import database\ndatabase.Base.metadata.create_all(database.engine)\n"
         return [database, replace(database, title=None, code=create_tables), *blocks_of(page)]
     if page.stem not in CONTINUES | AFTER_THE_TUTORIAL:
         return blocks_of(page)
-    shop, *later = (block for block in blocks_of(TUTORIAL) if block.language == "python")
+    shop, set_up, *later = (block for block in blocks_of(TUTORIAL) if block.language == "python")
     imports = shop.code.partition("\nclass ")[0]
     names = "from shop import Base, Order, SessionLocal, confirm, engine, tasks, worker\n"
-    earlier = [shop, replace(shop, title=None, code=imports + names)]
+    earlier = [shop, replace(shop, title=None, code=imports + names), set_up]
     return earlier + (later if page.stem in AFTER_THE_TUTORIAL else []) + blocks_of(page)
 
 
