@@ -68,9 +68,13 @@ _COMMITS_ON_MYSQL = {*_SCHEMA, "BEGIN", "START", "COMMIT", "LOCK", "ANALYZE", "C
 
 _LONGEST_CACHED = 4000
 
+_WITHOUT_TEXT = Classified(Kind.HIDDEN_ROWS, may_write=True, name=None, commits_on_mysql=None, calls_function=True)
 
-def classify(statement: str) -> Classified:
-    """Return the facts about a statement."""
+
+def classify(statement: str | None) -> Classified:
+    """Return the facts about a statement. None stands for an object of the driver, such as psycopg's `Composed`."""
+    if statement is None:
+        return _WITHOUT_TEXT
     return _classify(statement) if len(statement) > _LONGEST_CACHED else _cached(statement)
 
 
@@ -90,6 +94,8 @@ def _kind(words: list[str], statement: str) -> Kind:
     match words:
         case ["WITH", *_]:
             return Kind.HIDDEN_ROWS if _WRITE.search(_QUOTED.sub(" ", statement)) else Kind.READ
+        case ["DO", word, *_] if word not in ("", "LANGUAGE"):  # MySQL's expression, and no block of PostgreSQL
+            return Kind.OTHER
         case ["ROLLBACK", *others] if "TO" in others:
             return Kind.ROLLBACK_TO
         case ["CREATE", *others] if _is_temporary(others):

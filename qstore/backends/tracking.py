@@ -93,7 +93,7 @@ class Tracker(Observer):
         for reference, transaction in results:
             cursor = reference()
             if cursor is not None and transaction is not None and transaction.is_active:
-                cursor.fetch_rest()
+                cursor.fetch_rest(transaction.connection)
 
     def notice_end(self, connection: Connection) -> None:
         """Call `on_end` if the driver has ended SQLite's transaction, as `executescript` does."""
@@ -101,13 +101,13 @@ class Tracker(Observer):
             self.on_end()
 
     @override
-    def before(self, connection: Connection, statement: str, options: Any) -> tuple[Any, Any]:
+    def before(self, connection: Connection, statement: str | None, options: Any) -> tuple[Any, Any]:
         facts = classify(statement)
         if self.on_end is not None and facts.kind is Kind.END:
             self.on_end()
         if not self._is_sqlite:
             is_counted = facts.kind is Kind.ROWS  # SQLAlchemy otherwise forgets the `rowcount` of an INSERT
-            return (facts, None), {**options, "preserve_rowcount": True} if is_counted else options
+            return (facts, None), options.union({"preserve_rowcount": True}) if is_counted else options
         self.notice_end(connection)
         if self.before_write is not None and _needs_write_lock(statement, facts, options):
             self.before_write()
@@ -172,13 +172,13 @@ class Tracker(Observer):
         is_lazy = self._is_sqlite and not connection.dialect.is_async
         # The driver counts the rows of RETURNING only when the last one is fetched.
         if is_lazy and (facts.may_write or self.before_write is not None):
-            OpenCursor(result).fetch_rest()
+            OpenCursor(result).fetch_rest(connection, is_write=facts.may_write)
         elif is_lazy or result.context.execution_options.get("stream_results"):
             held = [known for known in self._open_results if known.cursor() is not None]
             self._open_results = (*held, _OpenResult(ref(OpenCursor(result)), connection.get_transaction()))
 
 
-def _needs_write_lock(statement: str, facts: Classified, options: Any) -> bool:
+def _needs_write_lock(statement: str | None, facts: Classified, options: Any) -> bool:
     if statement == "BEGIN":  # a store begins a transaction for its reads
         return False
     is_streamed = bool(options.get("stream_results") or options.get("yield_per"))

@@ -1,6 +1,7 @@
 """Lets one object see each statement of a connection. An event listener would add a fifth to a quick task's time."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import closing
 from itertools import islice
 from typing import Any
 from weakref import ref
@@ -20,7 +21,7 @@ class Observer:
     ) -> Any:
         """Run a statement between `before` and `after`."""
         connection = self._connection()
-        text = statement if isinstance(statement, str) else statement.string
+        text = statement if isinstance(statement, str) else getattr(statement, "string", None)
         note, options = self.before(connection, text, options)
         result = None
         try:
@@ -30,8 +31,8 @@ class Observer:
         finally:
             self.after(connection, note, result)
 
-    def before(self, connection: Connection, statement: str, options: Any) -> tuple[Any, Any]:
-        """Return a note for `after`, and the statement's execution options."""
+    def before(self, connection: Connection, statement: str | None, options: Any) -> tuple[Any, Any]:
+        """Return a note for `after`, and the execution options. The statement is None for an object of the driver."""
         raise NotImplementedError
 
     def after(self, connection: Connection, note: Any, result: CursorResult[Any] | None) -> None:
@@ -47,6 +48,8 @@ def observer_of(connection: Connection) -> Any:
 class OpenCursor:
     """Takes the place of a result's cursor. Only the result refers to it, so it ends when its rows are not wanted."""
 
+    _is_closed = False
+
     def __init__(self, result: Any) -> None:
         self._cursor = result.cursor
         result.cursor = self
@@ -54,27 +57,73 @@ class OpenCursor:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._cursor, name)
 
-    def fetch_rest(self) -> None:
-        """Move the remaining rows into memory, so that the result no longer needs its connection."""
-        self._cursor = _Rest(self._cursor)
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        row = self.fetchone()
+        if row is None:
+            raise StopIteration
+        return row
+
+    def close(self) -> None:
+        """Close the cursor. The caller can still refer to it."""
+        self._is_closed = True
+        self._cursor.close()
+
+    def fetch_rest(self, connection: Connection, *, is_write: bool = False) -> None:
+        """Move the remaining rows into memory, so that the result no longer needs its connection.
+
+        An error is raised when the caller reaches its row. If it has undone a write, or has ended the transaction on
+        PostgreSQL, it is raised at once.
+        """
+        if self._is_closed:
+            return
+        rest = _Rest(self._cursor, connection)
+        self._cursor = rest
+        if rest.error is not None and (is_write or connection.dialect.name == "postgresql"):
+            connection._handle_dbapi_exception(rest.error, None, None, None, None)
 
 
 class _Rest:
     """Stands for a cursor whose remaining rows are in memory."""
 
-    def __init__(self, cursor: Any) -> None:
+    error: Exception | None = None
+    """The driver's error that follows the rows."""
+
+    def __init__(self, cursor: Any, connection: Connection) -> None:
+        self._cursor = cursor
         self.description = cursor.description
-        self._rows = iter(cursor.fetchall())
-        cursor.close()
+        rows: list[Any] = []
+        try:
+            with closing(cursor):  # on a server, each fetch is a round trip
+                rows.extend(iter(cursor.fetchone, None) if connection.dialect.name == "sqlite" else cursor.fetchall())
+        except connection.dialect.loaded_dbapi.Error as error:
+            self.error = error
+        self._rows = iter(rows)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._cursor, name)
 
     def fetchone(self) -> Any:
-        return next(self._rows, None)
+        row = next(self._rows, None)
+        if row is None:
+            self._reach_end()
+        return row
 
     def fetchmany(self, size: int = 1) -> list[Any]:
-        return list(islice(self._rows, size))
+        rows = list(islice(self._rows, size))
+        if len(rows) < size:
+            self._reach_end()
+        return rows
 
     def fetchall(self) -> list[Any]:
+        self._reach_end()
         return list(self._rows)
 
     def close(self) -> None:
         self._rows = iter(())
+
+    def _reach_end(self) -> None:
+        if self.error is not None:
+            raise self.error
