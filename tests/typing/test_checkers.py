@@ -34,8 +34,6 @@ UNRELATED = {
     "pyrefly": [
         # SQLAlchemy's type for the keys of a row is wider than `str`.
         ("docs_tables", "(Insert, list[dict[_KeyType, Any]])"),
-        # pyrefly does not know that `filter_by` accepts a hybrid property.
-        ("docs_models", "Unexpected SQLAlchemy filter_by field `is_expired`"),
     ],
 }
 """The errors that have nothing to do with qstore's types: the folder of a page, and a part of the message."""
