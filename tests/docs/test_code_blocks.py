@@ -54,7 +54,6 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("PATH", os.path.dirname(sys.executable), prepend=os.pathsep)
-    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # a reader has no plugins, and they load slowly
     with mock.patch.dict(os.environ):
         yield tmp_path
 
@@ -154,8 +153,11 @@ def test_code_blocks_run_in_the_order_of_their_page(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("restored_logging")
-def test_the_essentials_run_in_their_order_in_one_folder(folder: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_the_essentials_run_in_their_order_in_one_folder(
+    folder: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Each page is a new script, which finds only the files and the rows that the earlier pages have left."""
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # these pages need none, and they load slowly
     for page in ESSENTIALS:
         for library in LIBRARIES.get(page.stem, ()):
             pytest.importorskip(library, reason="the extra test-all contains it")
