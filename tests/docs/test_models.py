@@ -1,4 +1,4 @@
-"""The page on the rules of models runs on SQLite, which has no schemas. Here, its example of a schema runs on a server."""
+"""docs/model-rules.md runs on SQLite, which has no schemas. Here, its example of a schema runs on a server."""
 
 from typing import Any
 
