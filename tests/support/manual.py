@@ -91,10 +91,10 @@ def blocks_to_run(page: Path) -> list[Block]:
         return [database, replace(database, title=None, code=create_tables), *blocks_of(page)]
     if page.stem not in CONTINUES | AFTER_THE_TUTORIAL:
         return blocks_of(page)
-    shop, set_up, *later = (block for block in blocks_of(TUTORIAL) if block.language == "python")
+    shop, first_run, *later = (block for block in blocks_of(TUTORIAL) if block.language == "python")
     imports = shop.code.partition("\nclass ")[0]
     names = "from shop import Base, Order, SessionLocal, confirm, engine, tasks, worker\n"
-    earlier = [shop, replace(shop, title=None, code=imports + names), set_up]
+    earlier = [shop, replace(shop, title=None, code=imports + names), first_run]
     return earlier + (later if page.stem in AFTER_THE_TUTORIAL else []) + blocks_of(page)
 
 
