@@ -14,6 +14,8 @@ from tests.support.application import only_sqlite
 from tests.support.dashboard_pages import browsing
 from tests.tasks.kinds import mysql_in_ci
 
+pytestmark = pytest.mark.slow
+
 DAY = 86_400
 
 
@@ -79,7 +81,6 @@ def test_a_row_of_an_earlier_release_has_no_progress(app):
 
 
 @only_sqlite
-@pytest.mark.slow
 def test_the_command_and_the_page_show_the_progress(app):
     app.clock.advance(time.time() - app.clock())  # they use the real time
     batch = batch_with_one_of_three_left(app)

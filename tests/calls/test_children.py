@@ -14,6 +14,8 @@ from tests.calls.trips import Trips
 from tests.support.application import only_sqlite
 from tests.tasks.kinds import mysql_in_ci
 
+pytestmark = pytest.mark.slow
+
 
 class Orders:
     """`place` starts a workflow that sends the calls of its `senders`, and waits. No child ends by itself."""

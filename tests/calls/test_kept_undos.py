@@ -15,6 +15,8 @@ from tests.support.dashboard_pages import browsing
 from tests.support.workflows import step_with, workflow
 from tests.tasks.kinds import mysql_in_ci
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def trips(app):
@@ -68,7 +70,6 @@ def test_a_command_that_keeps_all_calls_does_not_ask(app, trips):
     assert "default: 0 deleted, 1 kept" in command(app, "dead-letters --delete").stdout
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "query",
     [

@@ -8,6 +8,8 @@ from qstore.calls import batches, deleting, ending
 from qstore.calls.filter import CallFilter
 from qstore.calls.selection import Action
 
+pytestmark = pytest.mark.slow
+
 LARGE = "é" * 2000
 """A batch has room for two calls with this argument."""
 

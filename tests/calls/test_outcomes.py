@@ -18,6 +18,8 @@ from qstore.calls.outcomes import Outcomes
 from qstore.calls.stored import CallId
 from tests.support.application import BOTH_KINDS, Application
 
+pytestmark = pytest.mark.slow
+
 PERIOD = 14 * 86400
 """Seconds for which a call that has ended keeps its record."""
 

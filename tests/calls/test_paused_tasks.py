@@ -12,6 +12,8 @@ from tests.support.application import Application
 from tests.support.cli_runner import run
 from tests.support.command import refused
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def url(app):
@@ -49,7 +51,6 @@ def test_the_commands_pause_show_and_resume_a_task(app, url, record):
     assert app.calls == [1, 2]
 
 
-@pytest.mark.slow
 def test_the_command_refuses_a_mistyped_name_and_a_queue(app, url, tmp_path):
     app.tasks.call_stores(app.engine).activity.note_worker(Presence("worker", ["default"], 1, "", ["send mail"]))
     assert "Did you mean 'send mail'?" in refused("pause", url, "--task", "send mial", cwd=tmp_path)

@@ -9,6 +9,8 @@ from qstore import steps
 from qstore.activity import pruning
 from qstore.calls.causes import cause_key
 
+pytestmark = pytest.mark.slow
+
 HOUR = 3600
 DAY = 86_400
 

@@ -9,6 +9,8 @@ import qstore
 from qstore import steps
 from qstore.calls.view import view_sql
 
+pytestmark = pytest.mark.slow
+
 
 def failing(app, failures=1, error=OSError, **options):
     """Declare a task whose first runs fail. Each run takes a minute."""

@@ -12,6 +12,8 @@ from tests.support.application import only_sqlite
 from tests.support.dashboard_pages import browsing
 from tests.tasks.kinds import mysql_in_ci
 
+pytestmark = pytest.mark.slow
+
 REASONS = {
     "undone": "the call has undone its steps. To run them again, retry it from the step '<flight>'",
     "cleanup": "the call has failed after its cleanup step 'refund'",
@@ -97,7 +99,6 @@ def test_a_command_says_why(app, dead, kind, line, code):
     assert dead.refs() == [call.ref]
 
 
-@pytest.mark.slow
 @only_sqlite
 @pytest.mark.parametrize("kind", REASONS)
 @pytest.mark.parametrize(

@@ -8,6 +8,8 @@ import qstore
 from tests.calls.commands import command
 from tests.support.dashboard_pages import browsing
 
+pytestmark = pytest.mark.slow
+
 
 def test_listings_return_all_matches_unless_they_get_a_limit(scene):
     app = scene.app

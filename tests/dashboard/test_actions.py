@@ -11,6 +11,8 @@ from qstore import LocalQueueRepository, StoreBusy, TransportRepository, migrate
 from qstore.calls import batches
 from tests.support.dashboard_calls import FORM, SAME_ORIGIN, act, add, call, confirm, contents, counted, text_of
 
+pytestmark = pytest.mark.slow
+
 
 def try_each_action(app: Any, queue: Any, target: Any, *, has_tasks: bool = False) -> None:
     name = queue.name
@@ -31,8 +33,7 @@ def try_each_action(app: Any, queue: Any, target: Any, *, has_tasks: bool = Fals
     assert contents(target, name) == {"messages": ready, "dead": [], "pauses": []}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("as_url", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["engine", "url"])
+@pytest.mark.parametrize("as_url", [False, True], ids=["engine", "url"])
 def test_each_action_on_mounted_queues(empty_engine: Engine, create: Any, as_url: bool) -> None:
     stores = mount(MetaData(), queues=["mail"], ordered_queues=["orders"])
     migrate.upgrade(empty_engine, naming=stores.naming)
@@ -41,7 +42,6 @@ def test_each_action_on_mounted_queues(empty_engine: Engine, create: Any, as_url
     try_each_action(app, stores.transport(empty_engine, name="orders"), empty_engine, has_tasks=True)
 
 
-@pytest.mark.slow
 def test_each_action_in_a_data_directory(create: Any, tmp_path: Path) -> None:
     with LocalQueueRepository.open(tmp_path, name="mail") as mail, TransportRepository.open(tmp_path) as transport:
         try_each_action(create(kind="asgi"), mail, tmp_path)

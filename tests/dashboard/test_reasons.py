@@ -9,7 +9,7 @@ from qstore.explore.rows import limits
 from tests.support.dashboard_pages import Shop, browsing
 from tests.support.marks import MYSQL, POSTGRESQL
 
-pytestmark = pytest.mark.usefixtures("without_doctor")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
 
 def test_errors_that_differ_in_a_value_are_one_group_without_other_errors(shop):

@@ -9,7 +9,7 @@ from sqlalchemy.orm import sessionmaker
 import qstore
 from tests.support.dashboard_pages import browsing
 
-pytestmark = pytest.mark.usefixtures("without_doctor")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
 ODD_NAME = '<b>"odd" receipt</b>'
 

@@ -14,6 +14,8 @@ from qstore.tasks.schedules.in_code import Ticker
 from tests.support.application import BOTH_KINDS
 from tests.support.dashboard_pages import Html
 
+pytestmark = pytest.mark.slow
+
 
 class Site:
     """An application whose calls are sent five minutes ago."""

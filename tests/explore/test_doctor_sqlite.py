@@ -17,6 +17,8 @@ from tests.support.findings import by_hand, kinds
 from tests.support.made_files import made
 from tests.support.situations import mounted_disk
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def host(tmp_path: Path) -> Path:
@@ -69,13 +71,11 @@ def test_doctor_reports_an_in_memory_database() -> None:
         engine.dispose()
 
 
-@pytest.mark.slow
 def test_doctor_reports_a_file_that_is_not_in_wal_mode(host: Path) -> None:
     by_hand(host, "PRAGMA journal_mode = DELETE")
     assert "the file is not in WAL mode. " in kinds(host)["not in WAL"]
 
 
-@pytest.mark.slow
 def test_sqlite_version_is_one_hint_and_comes_last(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 40, 1))
     assert [(each.kind, each.severity) for each in doctor(host)] == [
@@ -94,7 +94,6 @@ def test_doctor_reports_a_network_drive(tmp_path: Path, monkeypatch: pytest.Monk
     assert "nfs4" in kinds(tmp_path)["network"]
 
 
-@pytest.mark.slow
 def test_doctor_reports_a_full_disk(tmp_path: Path) -> None:
     with mounted_disk(tmp_path / "disk", "2m") as disk:
         LocalKvRepository.open(disk).close()
@@ -106,7 +105,6 @@ def test_doctor_reads_the_type_of_the_file_system_from_linux() -> None:
     assert sqlite._file_system("/proc/self/status") == "proc"
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/locks").exists(), reason="needs /proc/locks of Linux")
 def test_doctor_names_the_process_that_keeps_the_wal_from_shrinking(tmp_path: Path) -> None:
     with LocalKvRepository.open(tmp_path, durability="normal") as kv:
@@ -150,7 +148,6 @@ def test_doctor_reports_sqlite_versions_with_the_wal_reset_bug(
         assert found[0].endswith("use SQLite 3.51.3 or newer, or 3.50.7 or 3.44.6")
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/locks").exists(), reason="needs /proc/locks of Linux")
 @pytest.mark.parametrize("mode", ["WAL", "DELETE"])
 def test_doctor_names_the_process_that_holds_the_write_lock(mode: str, host: Path) -> None:

@@ -32,6 +32,8 @@ from tests.support import reference_files
 from tests.support.backends import Backend, ManualClock
 from tests.support.looking import fill
 
+pytestmark = pytest.mark.slow
+
 STORES = ("transport", "localkv", "localqueue")
 
 
@@ -235,7 +237,6 @@ engine = sqlalchemy.create_engine("sqlite:///" + sys.argv[1])
 """
 
 
-@pytest.mark.slow
 def test_a_read_only_file_in_a_read_only_directory_is_refused_or_read_as_immutable(
     read_only_file: Path,
 ) -> None:
@@ -255,7 +256,6 @@ def test_a_read_only_file_in_a_read_only_directory_is_refused_or_read_as_immutab
     assert os.listdir(read_only_file.parent) == ["localkv.sqlite"]
 
 
-@pytest.mark.slow
 def test_an_engine_on_a_file_in_a_read_only_directory_is_read_as_immutable(read_only_file: Path) -> None:
     program = UNPRIVILEGED.replace("if os.geteuid", ENGINE + "if os.geteuid").replace("view(sys.argv[1]", "view(engine")
     command = [sys.executable, "-W", "error", "-c", program, str(read_only_file)]
@@ -272,7 +272,6 @@ def test_immutable_view_has_the_rows_of_the_write_ahead_log(tmp_path: Path) -> N
             assert view.summary()[0].rows == 1
 
 
-@pytest.mark.slow
 def test_open_view_imports_no_optional_library_and_no_alembic(tmp_path: Path) -> None:
     LocalQueueRepository.open(tmp_path).close()
     script = (

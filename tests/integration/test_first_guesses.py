@@ -14,6 +14,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 import qstore
 from qstore import FormatError, InvalidInput, InvalidType, MountedStores, Naming, View, migrate, models
 
+pytestmark = pytest.mark.slow
+
 NAMING = r"naming=stores\.naming, such as qstore\.Naming\('shop_'\)"
 
 REPOSITORIES = [

@@ -17,6 +17,8 @@ from qstore.backends.database.mounted_pools import on_own_pool
 from tests.support.databases import async_url, empty_database
 from tests.support.situations import disposed
 
+pytestmark = pytest.mark.slow
+
 
 class Base(DeclarativeBase): ...
 

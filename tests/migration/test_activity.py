@@ -28,6 +28,8 @@ from tests.migration.outputs import command
 from tests.support.file_state import opened, table_names
 from tests.support.situations import disposed
 
+pytestmark = pytest.mark.slow
+
 TABLES = {*ACTIVITY.tables, "calls", "parked", "starts", "steps", "signals"}
 MOUNTED = {f"qstore_activity_{table}" for table in TABLES}
 SERVER = Naming("qstore_")
@@ -114,7 +116,6 @@ def test_it_is_refused_where_no_queue_would_use_it(tmp_path: Path) -> None:
         assert tables(engine) == set()
 
 
-@pytest.mark.slow
 def test_the_downgrade_of_a_file_keeps_it_only_with_rows(path: Path) -> None:
     with disposed(open_engine(path)) as engine:
         migrate.upgrade(engine)
@@ -143,7 +144,6 @@ def test_the_command_says_that_a_queue_cannot_be_chosen_for_it(path: Path) -> No
     assert "expected --queue or --store activity, found both" in str(result.exception)
 
 
-@pytest.mark.slow
 def test_a_database_gets_it_only_on_request_and_then_it_is_kept_complete(empty_engine: Engine) -> None:
     url = empty_engine.url.render_as_string(hide_password=False)
     migrate.upgrade(empty_engine, naming=SERVER)

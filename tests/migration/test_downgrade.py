@@ -11,6 +11,8 @@ from tests.support.file_state import dump, opened, schema, table_names, unchange
 from tests.support.opening import host_engine, open_store, qstore_engine
 from tests.support.reference_files import NEWEST, STORES, make, make_complete, rows, run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("store", STORES)
 def test_downgrade_of_a_native_file_keeps_the_tables_and_rows_of_the_format(tmp_path: Path, store: str) -> None:

@@ -9,6 +9,8 @@ from qstore import Event, InvalidInput, Tasks, migrate, mount
 from tests.migration.outputs import warnings
 from tests.support.host_revisions import Revisions
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def stores(empty_engine):
@@ -33,7 +35,6 @@ def tables(engine):
     return set(inspect(engine).get_table_names()) - {"alembic_version"}
 
 
-@pytest.mark.slow
 def test_a_store_with_data_is_dropped_only_with_drop_data(stores, empty_engine, tmp_path):
     cases = [
         ("'localqueue.v1', prefix='qstore_mails_'", "has 2 messages"),

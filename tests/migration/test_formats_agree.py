@@ -28,6 +28,8 @@ from tests.support.reference_files import (
     statements,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def revisions_on_host_engine(path: Path, store: str) -> None:
     with host_engine(path) as engine:

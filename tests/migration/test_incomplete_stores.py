@@ -21,6 +21,8 @@ from tests.support.reference_files import (
     statements,
 )
 
+pytestmark = pytest.mark.slow
+
 MAKING = ("open", "upgrade")
 INCOMPLETE = [(store, count) for store in STORES for count in range(1, len(statements(store)))]
 
@@ -81,7 +83,6 @@ def test_incomplete_store_is_refused_with_create_false_and_not_changed(
     assert refused.value.found == "no complete store"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", MAKING)
 @pytest.mark.parametrize("crashed", [False, True], ids=["closed", "crashed"])
 @pytest.mark.parametrize(("store", "count"), INCOMPLETE)
@@ -170,7 +171,6 @@ def test_store_that_was_stamped_before_its_tables_existed_is_completed(tmp_path:
         assert kv.put("k", b"v")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", MAKING)
 @pytest.mark.parametrize(
     ("store", "lost"),

@@ -14,6 +14,8 @@ from tests.support.databases import empty_database
 from tests.support.host_revisions import Revisions, run_script
 from tests.support.marks import MYSQL, POSTGRESQL
 
+pytestmark = pytest.mark.slow
+
 MESSAGES = "qstore_localqueue_messages"
 BY_ORDER = [{"field": ["order_id"], "conversion": "as_integer"}]
 CREATE = f"op.create_qstore_index('by_order', 'localqueue', {BY_ORDER}, prefix='qstore_')"

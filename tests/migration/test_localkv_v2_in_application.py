@@ -18,6 +18,8 @@ from tests.support.backends import ManualClock
 from tests.support.host_revisions import Revisions, run_script
 from tests.support.opening import host_engine
 
+pytestmark = pytest.mark.slow
+
 V1, V2 = "localkv.v1", "localkv.v2"
 
 

@@ -11,6 +11,8 @@ from qstore import Tasks, migrate, mount
 from tests.support.host_revisions import Revisions, run_script
 from tests.support.marks import POSTGRESQL
 
+pytestmark = pytest.mark.slow
+
 PAGE = Path(__file__).parents[2] / "docs" / "tables.md"
 
 only_postgresql = pytest.mark.parametrize("empty_engine", [POSTGRESQL], indirect=True)

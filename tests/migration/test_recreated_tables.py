@@ -23,6 +23,8 @@ from tests.support.awaiting import EventLoop
 from tests.support.backends import MOUNTED
 from tests.support.opening import host_engine, open_store
 
+pytestmark = pytest.mark.slow
+
 TABLES = [(store, table) for store, fmt in FORMATS.items() for table in fmt.tables]
 
 

@@ -16,11 +16,12 @@ from tests.sessions.databases import Database, new_database
 from tests.sessions.programs import IN_EACH_SETUP, covering_programs, operations_with, random_programs
 from tests.sessions.setups import Setup, setups_on
 from tests.sessions.steps import Program
-from tests.support.marks import exhaustive, on_mysql, on_postgresql, slow
+from tests.support.marks import exhaustive, on_mysql, on_postgresql
 from tests.support.seeds import seed_of
 
 # PyMySQL and psycopg warn about a stream that a program has left, also on a plain session.
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.filterwarnings("ignore:Previous unbuffered result was left incomplete"),
     pytest.mark.filterwarnings("ignore:.*ServerCursor.* was deleted while still open:ResourceWarning"),
 ]
@@ -44,7 +45,7 @@ class Part:
 
 PARTS = [
     Part("sqlite"),
-    slow(Part("turso")),
+    Part("turso"),
     on_postgresql(Part("postgresql")),
     on_mysql(Part("mysql")),
     exhaustive(Part("sqlite", is_long=True)),

@@ -16,10 +16,11 @@ from tests.setups import databases, sessions
 from tests.setups.application import ALL, Planned
 from tests.setups.tour import FEATURES
 
+pytestmark = pytest.mark.slow
+
 SETUPS = [*databases.SETUPS, *sessions.SETUPS]
 
-IN_CI = (sessions.Scoped, databases.Asyncpg, databases.PyMySQL)
-"""One tour for each database. That with aiosqlite is quick."""
+IN_CI = (sessions.Scoped, databases.Aiosqlite, databases.Asyncpg, databases.PyMySQL)
 
 
 def marks_of(setup, database):
@@ -27,8 +28,8 @@ def marks_of(setup, database):
         yield pytest.mark.postgresql
     if database == "mysql":
         yield pytest.mark.mysql
-    if setup is not databases.Aiosqlite:
-        yield pytest.mark.slow if setup in IN_CI else pytest.mark.exhaustive
+    if setup not in IN_CI:
+        yield pytest.mark.exhaustive
 
 
 CASES = [

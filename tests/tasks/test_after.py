@@ -14,9 +14,10 @@ from tests.support.application import Note, no_statements, notes_in
 from tests.support.conditions import wait_until
 from tests.tasks.kinds import mysql_in_ci
 
+pytestmark = pytest.mark.slow
+
 
 @mysql_in_ci("each_app")
-@pytest.mark.slow
 def test_a_call_starts_after_those_of_all_queues_and_sees_their_rows(each_app):
     app, write = each_app, each_app.writer()
 
@@ -53,7 +54,6 @@ def test_after_takes_a_single_call_or_ref(app):
     assert (app.drain(), app.calls) == (3, [1, 2, 3])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["cancel", "expire", "delete", "purge"])
 def test_a_call_that_has_gone_cancels_its_waiter_and_starts_its_cleanup(each_database, ending):
     app, record = each_database, each_database.recorder()
@@ -75,7 +75,6 @@ def test_a_call_that_has_gone_cancels_its_waiter_and_starts_its_cleanup(each_dat
     assert app.tasks.status(app.engine, second).state == "cancelled"
 
 
-@pytest.mark.slow
 def test_an_empty_list_old_calls_and_the_call_itself_hold_back_nothing(each_database):
     app, record = each_database, each_database.recorder()
     old = record.send(app.engine, 0)
@@ -113,7 +112,6 @@ def test_the_delay_and_the_deadline_of_a_waiting_call_hold(each_database):
     assert (app.calls, app.tasks.status(app.engine, expiring).state) == (["quick", "delayed"], "expired")
 
 
-@pytest.mark.slow
 def test_a_retry_ends_the_delay_of_a_call_whose_dependencies_have_ended(each_app):
     app, record = each_app, each_app.recorder()
     second = record.options(after=record.send(app.engine, "first"), delay=3600).send(app.engine, "second")
@@ -156,7 +154,6 @@ def test_the_list_goes_with_its_call(each_database, removal):
     assert app.rows_of_waiting() == {}
 
 
-@pytest.mark.slow
 def test_a_long_list_is_read_in_parts(each_database):
     app, record = each_database, each_database.recorder()
     first = record.options(queue="reports", delay=60).send(app.engine, "first")

@@ -8,6 +8,8 @@ from qstore import InvalidInput, open_view, steps
 from tests.support.application import Application, only_sqlite
 from tests.tasks.defining import task_of
 
+pytestmark = pytest.mark.slow
+
 PNG = b"\x89PNG\0"
 STORED_PNG = {"base64": "iVBORwA="}
 
@@ -71,7 +73,6 @@ def test_the_results_of_a_task_and_of_a_replayed_step_can_be_any_bytes(app: Appl
 
 
 @only_sqlite
-@pytest.mark.slow
 def test_a_filter_finds_a_call_by_any_bytes(app: Application) -> None:
     pytest.importorskip("pandas", reason="the extra test-all contains it")
     task = task_of(app, bytes)

@@ -13,6 +13,8 @@ from tests.support.application import only_sqlite
 from tests.support.databases import async_url
 from tests.tasks.kinds import mysql_in_ci
 
+pytestmark = pytest.mark.slow
+
 
 @asynccontextmanager
 async def transaction(app, kind="session"):

@@ -7,6 +7,8 @@ import pytest
 import qstore
 from tests.support.application import BOTH_KINDS, Application, only_sqlite
 
+pytestmark = pytest.mark.slow
+
 LARGE = "x" * 100_000
 SIZE = "(100,000 bytes, not kept)"
 

@@ -19,6 +19,8 @@ from tests.tasks.defining import HOURLY, blocking, sleeper
 from tests.tasks.kinds import mysql_in_ci
 from tests.tasks.running import drain_after, in_test, waits_for
 
+pytestmark = pytest.mark.slow
+
 PAUSED = "the end of the pause of the task record"
 
 
@@ -72,7 +74,6 @@ def test_other_tasks_go_on_and_after_resume_the_oldest_calls_go_first(each_app, 
     assert not app.tasks.resume(app.engine, record)
 
 
-@pytest.mark.slow
 def test_a_running_worker_obeys_and_lets_its_running_call_finish(each_app):
     app = each_app
     export = blocking(app, None)

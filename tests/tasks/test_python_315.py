@@ -8,6 +8,8 @@ import pytest
 
 import qstore
 
+pytestmark = pytest.mark.slow
+
 HEAD = """
 from typing import TYPE_CHECKING, Annotated, Literal, Optional
 from pydantic import AfterValidator, Field

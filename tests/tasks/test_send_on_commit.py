@@ -16,6 +16,8 @@ from qstore.backends import commit_writes
 from tests.support.application import Application, Note
 from tests.tasks.running import in_session
 
+pytestmark = pytest.mark.slow
+
 
 def values(app: Application, queue: str = "default") -> list[Any]:
     return [each.payload["data"]["value"] for each in app.waiting(queue)]
@@ -94,7 +96,6 @@ def test_a_call_that_replace_moves_goes_to_the_end_of_its_new_group(each_app: Ap
     assert each_app.calls == ["first", "second"]
 
 
-@pytest.mark.slow
 def test_the_options_apply_at_the_commit(each_app: Application) -> None:
     app = each_app
     record = app.recorder()
@@ -271,7 +272,6 @@ def test_a_task_that_only_sends_is_committed(each_app: Application) -> None:
     assert app.calls == ["sent"]
 
 
-@pytest.mark.slow
 def test_sent_and_drain_see_the_calls_without_a_commit(each_database: Application) -> None:
     app = each_database
     record = app.recorder()

@@ -16,6 +16,8 @@ from qstore.calls import scanning
 from tests.support.application import BOTH_KINDS, no_statements
 from tests.tasks.kinds import mysql_in_ci
 
+pytestmark = pytest.mark.slow
+
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 
 

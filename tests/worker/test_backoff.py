@@ -6,6 +6,8 @@ import pytest
 
 from qstore import InvalidInput, backoff
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("attempt", "expected"), [(1, 60), (2, 180), (3, 540)])
 def test_delays_grow_and_vary(attempt, expected):

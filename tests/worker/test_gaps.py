@@ -24,6 +24,8 @@ from qstore.worker.store.queue import Queue
 from tests.support.shop import STORES, Effect, Shop, id_of, shop_on
 from tests.support.write_lock import is_free
 
+pytestmark = pytest.mark.slow
+
 RETRY_INTERVAL = 0.1
 """The most seconds between two tries of a connection that waits in SQLite."""
 

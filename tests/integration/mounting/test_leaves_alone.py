@@ -28,6 +28,8 @@ from tests.integration.host_modes import (
 )
 from tests.support.situations import disposed, host_engine
 
+pytestmark = pytest.mark.slow
+
 each_bind = pytest.mark.parametrize("bind", BINDS)
 each_mode = pytest.mark.parametrize("mode", MODES)
 
@@ -107,7 +109,6 @@ def _all_operations(host: HostDatabase) -> None:
     assert host.localkv().scan_prefix("").items
 
 
-@pytest.mark.slow
 @each_mode
 @each_bind
 def test_operations_and_upgrades_do_not_change_the_applications_engine(
@@ -156,7 +157,6 @@ engine.dispose()
 """
 
 
-@pytest.mark.slow
 def test_a_mount_changes_no_engine_and_no_class_except_for_six_listeners(tmp_path: Path) -> None:
     command = [sys.executable, "-c", FIRST_MOUNT, f"sqlite:///{tmp_path}/shop.sqlite"]
     assert subprocess.check_output(command, text=True).splitlines() == [

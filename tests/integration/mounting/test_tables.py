@@ -16,6 +16,8 @@ from qstore import BackendUnsupported, Event, InvalidInput, InvalidType, migrate
 from tests.support.reference_files import NEWEST
 from tests.support.situations import disposed, host_engine, plain
 
+pytestmark = pytest.mark.slow
+
 TABLES = {
     "TransportMessage": "transport_messages",
     "TransportGroup": "transport_groups",

@@ -15,6 +15,8 @@ from qstore import Event, InvalidInput, InvalidType, LocalKvRepository, QstoreEr
 from tests.support import postgres
 from tests.support.marks import POSTGRESQL
 
+pytestmark = pytest.mark.slow
+
 
 class Base(DeclarativeBase):
     """The application's tables."""
@@ -53,7 +55,6 @@ def test_closing_a_store_in_your_transaction_does_nothing(engine: Engine) -> Non
     assert len(stores.localqueue(engine).receive(10)) == 4
 
 
-@pytest.mark.slow
 def test_closing_an_async_store_in_your_transaction_does_nothing(tmp_path: Path) -> None:
     async def main() -> None:
         engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path / 'shop.sqlite'}")

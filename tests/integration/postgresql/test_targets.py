@@ -27,7 +27,7 @@ from qstore.transfer import copy
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 
-pytestmark = pytest.mark.postgresql
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 
 
 @pytest.mark.parametrize(

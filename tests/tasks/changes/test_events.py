@@ -7,7 +7,7 @@ from sqlalchemy.orm import Session
 import qstore
 from tests.tasks.changes.shop import Gift, Order, OrderLine, Page, in_shop, line, page, state
 
-pytestmark = pytest.mark.exhaustive_if(each_app="async postgresql")
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive_if(each_app="async postgresql")]
 
 
 @pytest.mark.parametrize(
