@@ -9,11 +9,12 @@ from numbers import Integral, Real
 from typing import Any, Never, override
 from uuid import UUID
 
-from sqlalchemy import JSON, BindParameter, ColumnOperators, Dialect, Text, TypeDecorator, type_coerce
+from sqlalchemy import JSON, BindParameter, ColumnOperators, Dialect, Row, RowMapping, Text, TypeDecorator, type_coerce
 from sqlalchemy.sql.elements import ClauseElement, False_, Null, True_
 from sqlalchemy.types import NullType, TypeEngine
 lazy from sqlalchemy.dialects.postgresql import JSONB
 
+from qstore.errors import InvalidInput
 from qstore.formats.naming import MYSQL
 from qstore.orm.values.refusals import refuse, refuse_time, refuse_type
 
@@ -28,6 +29,8 @@ def operand(given: Any) -> Any:
         return given
     if isinstance(given, ColumnOperators):  # the attribute of a model, or the variable of a lambda
         return type_coerce(given, NullType()).clause
+    if hasattr(given, "__clause_element__"):  # such as a `Query`, which is also an iterable
+        return given.__clause_element__()
     return _value(given)
 
 
@@ -45,6 +48,8 @@ def _value(given: object) -> Any:
             refuse_time()
         case date() | UUID():
             return str(given)
+        case Row() | RowMapping():
+            raise InvalidInput("field", "expected a value, found a row of a result. Pass the query, or its scalars()")
         case Mapping():
             return {name: operand(item) for name, item in given.items()}
         case Iterable() if not isinstance(given, (bytes, bytearray)):

@@ -1,0 +1,69 @@
+"""A field beside other parts of SQLAlchemy, such as a `Query`, a JSON column, or a column without a type."""
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import case, func, select
+from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_column
+
+import qstore
+from tests.support.databases import empty_database
+from tests.support.marks import MYSQL, POSTGRESQL
+
+pytestmark = pytest.mark.slow
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+    details = mapped_column(sa.JSON().with_variant(JSONB(), "postgresql"))
+    archive = mapped_column(sa.Text().with_variant(JSONB(), "postgresql").with_variant(sa.JSON(), "mysql"))
+
+
+stores = qstore.mount(Base, stores=["localqueue"])
+Message = stores.QueueMessage
+Other = aliased(Message)
+payload = Message.payload
+PAYLOADS = [
+    {"order": 1, "name": "ada", "code": "7", "count": 3, "price": 1.5, "parent": 2},
+    {"order": 2, "name": "bob", "code": "12", "count": 10, "price": 2.5, "parent": None},
+    {"order": 4, "name": "ada", "code": "03", "count": 9, "price": 4},
+]
+
+
+@pytest.fixture(params=["sqlite", POSTGRESQL, MYSQL])
+def session(request, tmp_path):
+    with empty_database(request.param, tmp_path / "host.sqlite") as engine:
+        Base.metadata.create_all(engine)
+        with Session(engine) as session:
+            stores.localqueue(session).send_many(PAYLOADS)
+            session.add_all([Order(id=1, details={"name": "ada"}), Order(id=2, details={"name": "cy"})])
+            yield session
+
+
+def found(session: Session, condition: sa.ColumnElement[bool]) -> list[int]:
+    return list(session.scalars(select(Message.id).where(condition).order_by(Message.id)))
+
+
+def assert_refused(session: Session, statement: sa.Executable) -> None:
+    with pytest.raises(qstore.InvalidInput, match="as_float"):
+        session.execute(statement)
+
+
+def test_a_legacy_query_is_a_subquery(session):
+    assert found(session, payload["order"].in_(session.query(Order.id))) == [1, 2]
+    assert found(session, payload["order"] == session.query(func.min(Order.id))) == [1]
+    assert found(session, payload["name"].in_(session.query(Order.details["name"]))) == [1, 3]
+    orphans = session.query(Message).filter(payload["order"].not_in(session.query(Order.id)))
+    assert orphans.delete(synchronize_session=False) == 1
+
+
+def test_the_rows_of_a_result_are_refused(session):
+    for rows in (session.query(Order.id).all(), session.execute(select(Order.id)).mappings()):
+        with pytest.raises(qstore.InvalidInput, match="scalars"):
+            payload["order"].not_in(rows)
+    assert found(session, payload["order"].not_in(session.scalars(select(Order.id)))) == [3]
