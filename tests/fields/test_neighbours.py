@@ -67,3 +67,17 @@ def test_the_rows_of_a_result_are_refused(session):
         with pytest.raises(qstore.InvalidInput, match="scalars"):
             payload["order"].not_in(rows)
     assert found(session, payload["order"].not_in(session.scalars(select(Order.id)))) == [3]
+
+
+def test_both_sides_of_in_agree_if_one_is_a_function_of_fields(session):
+    chosen = case((Other.id == 2, Other.payload["name"]), else_=Other.payload["code"])
+    assert found(session, payload["name"].in_(select(chosen))) == [2]
+    first = func.coalesce(payload["parent"], payload["order"])
+    assert found(session, first.in_(select(Other.payload["order"]).where(Other.id == 2))) == [1, 2]
+
+    largest = select(Other.payload["name"], func.max(Other.payload["count"])).group_by(Other.payload["name"])
+    is_largest = sa.tuple_(payload["name"], payload["count"]).in_(largest)
+    if session.get_bind().name == "sqlite":
+        assert found(session, is_largest) == [2, 3]
+    else:
+        assert_refused(session, select(Message.id).where(is_largest))

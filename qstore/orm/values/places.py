@@ -196,7 +196,7 @@ def _as_choice(path: _Path, sorters: tuple[str, ...]) -> Place:
     place = Place(Form.JSON) if form is Form.JSON else _place(path.up())
     if place.form is Form.ORDER:
         return Place(Form.KEY, is_choice=True, sorters=(*sorters, "ORDER BY"))
-    form = {Form.VALUE: Form.KEY, Form.MEMBER: Form.NATIVE}.get(place.form, place.form)
+    form = Form.KEY if place.form is Form.VALUE else place.form
     return Place(form, is_choice=True, sorters=sorters + place.sorters)
 
 

@@ -155,7 +155,8 @@ class Sqlite(Database):
 def _from_native(native: Sql, place: Place) -> Sql:
     """Finish a form that needs no further conversion. Rows without a value come last, unless the query says where."""
     is_ascending = place.form is Form.ORDER and set(place.modifiers) <= {operators.asc_op}
-    return _or_last(native) if is_ascending or place.form is Form.MEMBER else native
+    is_member = place.form is Form.MEMBER and not place.is_choice
+    return _or_last(native) if is_ascending or is_member else native
 
 
 def decoded(fetched: object) -> object:
