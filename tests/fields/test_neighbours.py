@@ -81,3 +81,16 @@ def test_both_sides_of_in_agree_if_one_is_a_function_of_fields(session):
         assert found(session, is_largest) == [2, 3]
     else:
         assert_refused(session, select(Message.id).where(is_largest))
+
+
+def test_a_union_with_json_stays_json_behind_subqueries(session):
+    union = sa.union_all(select(payload["code"].label("code")), select(Order.details["name"])).subquery()
+    outer = select(union.c.code).subquery()
+    expected = ["03", "12", "7", "ada", "cy"]
+    for code in (union.c.code, outer.c.code):
+        assert session.scalars(select(code).order_by(code)).all() == expected
+        assert sorted(session.scalars(select(code).group_by(code))) == expected
+        assert session.scalars(select(code).where(code.as_string() == "7")).all() == ["7"]
+        assert session.scalars(select(code).join(Message, code == payload["code"]).order_by(code)).all() == expected[:3]
+    names = session.query(payload["name"]).union(session.query(Order.details["name"]))
+    assert sorted(name for (name,) in names) == ["ada", "bob", "cy"]

@@ -236,11 +236,14 @@ def _as_column(path: _Path, select: Any) -> Place:
     if place.form not in (Form.VALUE, Form.KEY):
         return place
     column = select.selected_columns[path.position]
+    if form_of(column) is Form.JSON:  # the column of a union with JSON
+        place = place._replace(form=Form.SQLALCHEMY_JSON)
     is_last_query = not isinstance(path.parent, sa.CompoundSelect)
     if isinstance(column.type, NullType) and is_last_query and not place.is_choice:
         return Place(Form.UNTYPED)
     if getattr(column, "name", None) in set(statements.sorted_names(select)):
-        return place._replace(form=Form.KEY, sorters=(*place.sorters, "ORDER BY"))
+        form = Form.KEY if place.form is Form.VALUE else place.form
+        return place._replace(form=form, sorters=(*place.sorters, "ORDER BY"))
     return place
 
 
