@@ -94,3 +94,12 @@ def test_a_union_with_json_stays_json_behind_subqueries(session):
         assert session.scalars(select(code).join(Message, code == payload["code"]).order_by(code)).all() == expected[:3]
     names = session.query(payload["name"]).union(session.query(Order.details["name"]))
     assert sorted(name for (name,) in names) == ["ada", "bob", "cy"]
+
+
+def test_a_column_without_a_type_is_written_as_json(session):
+    orders = sa.table("orders", sa.column("id"), sa.column("details"))
+    code = select(payload["code"]).where(Message.id == orders.c.id).scalar_subquery()
+    session.execute(sa.update(orders).values(details=code))
+    names = select(Message.id + 2, payload["name"]).where(Message.id == 1)
+    session.execute(sa.insert(orders).from_select(["id", "details"], names))
+    assert session.scalars(select(Order.details).order_by(Order.id)).all() == ["7", "12", "ada"]

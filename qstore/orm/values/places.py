@@ -261,8 +261,8 @@ def _in_write(path: _Path) -> Place:
         columns = [column for column, value in written if unwrapped(value) is unwrapped(child)]
         # MySQL's upsert compiles a copy of each value.
         columns = columns or [column for column, value in written if _is_copy(unwrapped(value), unwrapped(child))]
-    places = [Place(form_of_type(column.type) or Form.ARGUMENT) for column in columns if column is not None]
-    return _agreed(places or [Place(Form.TRUTH)])
+    forms = [form_of_type(column.type) or Form.SQLALCHEMY_JSON for column in columns if column is not None]
+    return _agreed(map(Place, forms or [Form.TRUTH]))
 
 
 def _is_copy(value: object, expression: Any) -> bool:
