@@ -103,3 +103,10 @@ def test_a_column_without_a_type_is_written_as_json(session):
     names = select(Message.id + 2, payload["name"]).where(Message.id == 1)
     session.execute(sa.insert(orders).from_select(["id", "details"], names))
     assert session.scalars(select(Order.details).order_by(Order.id)).all() == ["7", "12", "ada"]
+
+
+def test_a_type_with_a_json_variant_is_json(session):
+    session.execute(sa.update(Order).values(archive=select(payload["code"]).where(Message.id == 1).scalar_subquery()))
+    assert session.scalars(select(sa.cast(Order.archive, sa.Text))).all() == ['"7"', '"7"']
+    assert found(session, sa.exists().where(Order.archive == payload["code"])) == [1]
+    assert found(session, sa.exists().where(payload["code"] == Order.archive)) == [1]

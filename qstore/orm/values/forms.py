@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from sqlalchemy.sql import operators
 from sqlalchemy.types import NullType, TypeEngine
 
-from qstore.compat.sqlalchemy.ancestors import WithOwnColumns, own_order, unwrapped
+from qstore.compat.sqlalchemy.ancestors import WithOwnColumns, own_order, unwrapped, variants_of
 from qstore.compat.sqlalchemy.elements import Inline
 from qstore.orm.functions import Sql
 from qstore.orm.values.parameters import Argument
@@ -176,6 +176,8 @@ def as_json(expression: Sql) -> Sql:
 
 def form_of_type(given: TypeEngine[Any]) -> Form | None:
     """Return the form that a field needs beside a type. None if the type is unknown."""
+    if any(isinstance(variant, sa.JSON) for variant in variants_of(given)):
+        return Form.JSON
     match given:
         case ValueType():
             return Form.VALUE
