@@ -110,3 +110,15 @@ def test_a_type_with_a_json_variant_is_json(session):
     assert session.scalars(select(sa.cast(Order.archive, sa.Text))).all() == ['"7"', '"7"']
     assert found(session, sa.exists().where(Order.archive == payload["code"])) == [1]
     assert found(session, sa.exists().where(payload["code"] == Order.archive)) == [1]
+
+
+@pytest.mark.filterwarnings("ignore:Column-expression-level unary")  # SQLAlchemy 2.1 prefers `select().distinct()`
+@pytest.mark.parametrize("distinct", [sa.distinct, func.distinct], ids=["operator", "function"])
+def test_not_in_skips_the_rows_without_a_value_also_with_distinct(session, distinct):
+    parents = select(distinct(Other.payload["parent"]))
+    assert found(session, Message.id.not_in(parents)) == [1, 3]
+    assert found(session, payload["order"].not_in(parents)) == [1, 3]
+    names = select(distinct(payload["name"]))
+    assert session.scalars(select(Order.id).where(Order.details["name"].not_in(names))).all() == [2]
+    assert sorted(session.scalars(names)) == ["ada", "bob"]
+    assert session.scalar(select(func.count(distinct(payload["name"])))) == 2

@@ -67,7 +67,7 @@ _ON_TEXTS = {
 }
 _CHOICES = {
     **dict.fromkeys(("coalesce", "ifnull", "nullif", "min", "max", "least", "greatest", "any_value"), slice(None)),
-    **dict.fromkeys(("first_value", "last_value", "nth_value"), slice(1)),
+    **dict.fromkeys(("first_value", "last_value", "nth_value", "distinct"), slice(1)),
     **dict.fromkeys(("lag", "lead"), slice(None, None, 2)),
     **dict.fromkeys(("if", "iif"), slice(1, None)),
 }

@@ -177,6 +177,9 @@ def _in_function(path: _Path) -> Place:
     name = parent.name.lower() if isinstance(parent, sa.Function) else ""
     if "json" in name:
         return Place(Form.JSON)
+    if name == "distinct":
+        place = _place(path.up())
+        return Place(Form.ARGUMENT) if place.form is Form.UNTYPED else place
     if name in _SUBTOTALS:
         return Place(Form.VALUE)
     if name == "count":
@@ -275,9 +278,18 @@ def is_listed(ancestors: Sequence[Ancestor]) -> bool:
     for element, clause in ancestors:
         if isinstance(element, sa.Select) and clause == "columns":
             is_selected = True
-        elif not is_wrapper(element) and not (is_selected and isinstance(element, (sa.SelectBase, sa.ScalarSelect))):
+        elif isinstance(element, sa.ClauseList) or is_wrapper(element) or _is_distinct(element):
+            continue
+        elif not (is_selected and isinstance(element, (sa.SelectBase, sa.ScalarSelect))):
             return is_selected and isinstance(element, sa.BinaryExpression) and element.operator in IN
     return False
+
+
+def _is_distinct(element: object) -> bool:
+    """Whether an element is `distinct(x)` or `func.distinct(x)`."""
+    if isinstance(element, sa.Function):
+        return element.name.lower() == "distinct"
+    return isinstance(element, sa.UnaryExpression) and element.operator is operators.distinct_op
 
 
 def _is_printed(ancestors: Sequence[Ancestor]) -> bool:
