@@ -122,3 +122,11 @@ def test_not_in_skips_the_rows_without_a_value_also_with_distinct(session, disti
     assert session.scalars(select(Order.id).where(Order.details["name"].not_in(names))).all() == [2]
     assert sorted(session.scalars(names)) == ["ada", "bob"]
     assert session.scalar(select(func.count(distinct(payload["name"])))) == 2
+
+
+@pytest.mark.parametrize("session", ["sqlite", MYSQL], indirect=True)
+def test_a_quotient_and_a_product_with_a_column_on_the_left_are_floats(session):
+    count = select(Other.payload["count"]).where(Other.id == 1).scalar_subquery()
+    thirds = [Message.id / divisor for divisor in (payload["count"], func.abs(payload["count"]), count)]
+    row = session.execute(select(*thirds, Message.id * payload["price"]).where(Message.id == 1)).one()
+    assert repr(tuple(row)) == repr((1 / 3, 1 / 3, 1 / 3, 1.5))

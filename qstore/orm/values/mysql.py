@@ -94,8 +94,8 @@ class Mysql(Database):
                 return conversions.as_text(json)
             case Form.ARGUMENT:
                 return conversions.as_text(_shortest(json))
-            case Form.NUMBER:  # a decimal would be printed with 30 digits after the point
-                return _float(json) if place.is_printed else _number(json)
+            case Form.NUMBER:
+                return _float(json) if place.needs_float else _number(json)
             case Form.BOOLEAN:
                 return _boolean(conversions.as_text(json))
             case Form.TRUTH:

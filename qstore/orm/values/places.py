@@ -44,8 +44,8 @@ class Place(NamedTuple):
     """The functions and clauses around the field that compare it with other values, such as `max`."""
     modifiers: tuple[Any, ...] = ()
     """The operators of an item of ORDER BY, such as `desc_op`."""
-    is_printed: bool = False
-    """Whether a number that is computed from the field becomes a text."""
+    needs_float: bool = False
+    """Whether MySQL's decimal would give a result with too many or too few digits after the point."""
 
 
 class _Path(NamedTuple):
@@ -76,7 +76,7 @@ class _Path(NamedTuple):
 def place_of(field: Any, ancestors: Sequence[Ancestor]) -> Place:
     """Return what the ancestors of a field need of it."""
     place = _place(_Path((field, unwrapped(field)), ancestors))
-    return place._replace(is_printed=_is_printed(ancestors)) if place.form is Form.NUMBER else place
+    return place._replace(needs_float=_needs_float(ancestors)) if place.form is Form.NUMBER else place
 
 
 def _place(path: _Path) -> Place:
@@ -292,13 +292,16 @@ def _is_distinct(element: object) -> bool:
     return isinstance(element, sa.UnaryExpression) and element.operator is operators.distinct_op
 
 
-def _is_printed(ancestors: Sequence[Ancestor]) -> bool:
-    """Whether a number becomes a text further up, as in `concat(field + 1, " items")`."""
-    for element, _ in ancestors:
+def _needs_float(ancestors: Sequence[Ancestor]) -> bool:
+    """Whether a number ends in a text, as in `concat(field + 1, "")`, in `column / field` or in `integer * field`."""
+    for element, clause in ancestors:
         is_condition = isinstance(element, sa.BinaryExpression) and operators.is_comparison(element.operator)
         is_lookup = isinstance(element, sa.Case) and element.value is not None
-        if is_condition or is_lookup or isinstance(element, sa.Select):
+        if is_condition or is_lookup or isinstance(element, sa.AliasedReturnsRows) or clause not in (None, "columns"):
             break
+        op = element.operator if isinstance(element, (sa.BinaryExpression, ExpressionClauseList)) else None
+        if op is operators.truediv or (op is operators.mul and isinstance(element.type, sa.Integer)):
+            return True
         if isinstance(element, sa.ColumnElement) and isinstance(element.type, sa.String):
             return True
         if form_for_function(element) is Form.TEXT:
