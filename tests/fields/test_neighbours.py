@@ -130,3 +130,25 @@ def test_a_quotient_and_a_product_with_a_column_on_the_left_are_floats(session):
     thirds = [Message.id / divisor for divisor in (payload["count"], func.abs(payload["count"]), count)]
     row = session.execute(select(*thirds, Message.id * payload["price"]).where(Message.id == 1)).one()
     assert repr(tuple(row)) == repr((1 / 3, 1 / 3, 1 / 3, 1.5))
+
+
+def test_the_column_of_a_window_beside_json_is_right_or_refused(session):
+    first = select(func.first_value(payload["name"]).over(order_by=Message.id).label("name")).subquery()
+    query = select(Order.id).join_from(first, Order, first.c.name == Order.details["name"]).distinct()
+    if session.get_bind().name == "postgresql":
+        assert session.scalars(query).all() == [1]
+    else:
+        assert_refused(session, query)
+        assert_refused(session, select(Order.id).where(Order.details["name"].not_in(select(first.c.name))))
+
+
+def test_a_subquery_that_is_read_without_its_columns_gives_json_or_is_refused(session):
+    codes = select(payload["code"].label("code")).where(Message.id == 1).subquery()
+    by_name = select(sa.column("code", sa.JSON)).select_from(codes)
+    if session.get_bind().name == "sqlite":
+        for query in (by_name, select("*").select_from(codes), select(sa.text("*")).select_from(codes)):
+            assert_refused(session, query)
+    else:
+        assert session.scalar(by_name) == "7"
+    assert session.scalar(select(func.count()).select_from(codes)) == 1
+    assert session.scalar(select(sa.exists().where(codes.c.code == "7")))

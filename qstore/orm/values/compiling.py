@@ -1,11 +1,14 @@
 """Compiles a field without a conversion: finds its place, and lets the database's module write the SQL."""
 
 from collections.abc import Iterator
+from itertools import dropwhile
 from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
+from sqlalchemy.sql.visitors import iterate
+from sqlalchemy.types import NullType
 
 from qstore.compat.sqlalchemy.ancestors import Ancestor, ancestors, sort_keys, unwrapped
 from qstore.compat.sqlalchemy.elements import current_where
@@ -24,6 +27,7 @@ from qstore.orm.values.forms import (
     InForm,
     ValueType,
     form_of,
+    form_of_origins,
     stored_json,
 )
 from qstore.orm.values.mysql import Mariadb, Mysql
@@ -70,6 +74,8 @@ def _compile_field(field: Bare, compiler: SQLCompiler, **options: Any) -> str:
     database.check(place)
     if _ends_in_plain_column(above):
         _check_plain_columns(compiler.statement, database)
+    if Form.JSON not in database.accepts_value_for and _is_read_as_json(above):
+        refuse("on SQLite, * and a column() of the type JSON cannot read a subquery's field. Use subquery.c")
     if current_where(compiler, options) is None and places.is_key(field, above):
         source = database.as_key(source, place)
     converted = _converted(source, form, place, database)
@@ -107,33 +113,53 @@ def _compile_fetched(element: Fetched, compiler: SQLCompiler, **options: Any) ->
     return _database(compiler).fetched(sql) if isinstance(element.type, ValueType) else sql
 
 
-# A subquery's column for `max(field)` has the type of a field, but SQLAlchemy makes it a plain column. So it cannot
-# adapt to its place, and the field inside checks these places for it.
+def _is_read_as_json(above: list[Ancestor]) -> bool:
+    """Whether a query reads the fields of the innermost subquery by `*`, or by a JSON column that only has the name."""
+    outer = list(dropwhile(lambda element: not isinstance(element, sa.AliasedReturnsRows), (a.element for a in above)))
+    reader = next((element for element in outer if isinstance(element, sa.Select)), None)
+    if reader is None or not (names := {column.name for column in outer[0].c if isinstance(column.type, ValueType)}):
+        return False
+    texts = [str(part) for part in reader.get_children() if isinstance(part, (sa.ColumnClause, sa.TextClause))]
+    if "*" in texts and not any(isinstance(element, sa.Exists) for element in outer):
+        return True
+    columns = [part for part in iterate(reader) if isinstance(part, sa.ColumnClause) and part.table is None]
+    return any(column.name in names and isinstance(column.type, sa.JSON) for column in columns)
+
+
+# SQLAlchemy makes a subquery's column for `max(field)` or `lag(field)` a plain column. So it cannot adapt to its place,
+# and the field inside checks these places for it.
 
 
 def _ends_in_plain_column(above: list[Ancestor]) -> bool:
-    """Whether a field stands inside a column of a subquery in FROM that has the type of a field."""
+    """Whether a field stands inside a column of a subquery in FROM that is a function of fields."""
     is_inside = False
     for element, _ in above:
         if isinstance(element, sa.AliasedReturnsRows):
             return is_inside
-        if isinstance(element, (sa.Function, sa.Case, sa.ScalarSelect)) and isinstance(element.type, ValueType):
+        if isinstance(element, (sa.Function, sa.Case, sa.ScalarSelect)) and _can_be_value(element):
             is_inside = True
     return False
+
+
+def _can_be_value(expression: Sql) -> bool:
+    return isinstance(expression.type, (ValueType, NullType))
 
 
 def _check_plain_columns(statement: Any, database: Database) -> None:
     for column, above in _plain_columns(statement, [], set()):
         place = places.place_of(column, above)
-        database.check(place)
+        if isinstance(column.type, ValueType):
+            database.check(place)
+        elif place.form not in JSON_FORMS:  # a column without a type has the form that each other place needs
+            continue
         if place.form not in database.accepts_value_for:
             refuse(f"the subquery's column {column.key} is a function of a field, and has the wrong form for its use")
 
 
 def _plain_columns(element: Any, above: list[Ancestor], seen: set[int]) -> Iterator[tuple[Any, list[Ancestor]]]:
-    """Yield the plain columns that have the form `VALUE`, each with its ancestors."""
+    """Yield the plain columns for functions of fields, each with its ancestors."""
     if isinstance(element, sa.ColumnClause):
-        if not isinstance(element, Bare) and isinstance(element.type, ValueType) and form_of(element) is Form.VALUE:
+        if not isinstance(element, Bare) and _can_be_value(element) and form_of_origins(element) is Form.VALUE:
             yield element, above
     elif id(element) not in seen:
         seen.add(id(element))

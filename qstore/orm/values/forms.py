@@ -226,13 +226,18 @@ def form_of(expression: Any, position: int = 0) -> Form | None:
 def _form_of_parts(expression: Sql) -> Form | None:
     """Return the form of an expression whose type does not tell it."""
     if isinstance(expression, sa.ColumnClause) and expression not in expression.base_columns:
-        form = _common(map(form_of, expression.base_columns))
+        form = form_of_origins(expression)
         return None if form is Form.VALUE and not isinstance(expression.type, ValueType) else form
     if isinstance(expression, sa.Function) and expression.name.lower() in ("json", "json_quote"):
         return Form.JSON
     return (
         form_for_function(expression) or _common(map(form_of, choices_of(expression))) or form_of_type(expression.type)
     )
+
+
+def form_of_origins(column: Sql) -> Form | None:
+    """Return the form of the expressions for which a subquery's column stands."""
+    return _common(map(form_of, column.base_columns))
 
 
 def form_for_function(function: Sql) -> Form | None:
