@@ -115,15 +115,21 @@ def _compile_fetched(element: Fetched, compiler: SQLCompiler, **options: Any) ->
 
 def _is_read_as_json(above: list[Ancestor]) -> bool:
     """Whether a query reads the fields of the innermost subquery by `*`, or by a JSON column that only has the name."""
-    outer = list(dropwhile(lambda element: not isinstance(element, sa.AliasedReturnsRows), (a.element for a in above)))
+    elements = (ancestor.element for ancestor in above)
+    outer = list(dropwhile(lambda element: not isinstance(element, sa.AliasedReturnsRows), elements))
     reader = next((element for element in outer if isinstance(element, sa.Select)), None)
     if reader is None or not (names := {column.name for column in outer[0].c if isinstance(column.type, ValueType)}):
         return False
-    texts = [str(part) for part in reader.get_children() if isinstance(part, (sa.ColumnClause, sa.TextClause))]
-    if "*" in texts and not any(isinstance(element, sa.Exists) for element in outer):
+    if any(map(_is_star, reader.get_children())) and not any(isinstance(element, sa.Exists) for element in outer):
         return True
     columns = [part for part in iterate(reader) if isinstance(part, sa.ColumnClause) and part.table is None]
     return any(column.name in names and isinstance(column.type, sa.JSON) for column in columns)
+
+
+def _is_star(element: object) -> bool:
+    if isinstance(element, sa.TextClause):
+        return element.text == "*"
+    return isinstance(element, sa.ColumnClause) and element.name == "*"
 
 
 # SQLAlchemy makes a subquery's column for `max(field)` or `lag(field)` a plain column. So it cannot adapt to its place,
