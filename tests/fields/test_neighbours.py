@@ -152,3 +152,11 @@ def test_a_subquery_that_is_read_without_its_columns_gives_json_or_is_refused(se
         assert session.scalar(by_name) == "7"
     assert session.scalar(select(func.count()).select_from(codes)) == 1
     assert session.scalar(select(sa.exists().where(codes.c.code == "7")))
+
+
+def test_not_in_skips_the_rows_without_a_value_also_behind_case_and_coalesce(session):
+    parent = Other.payload["parent"]
+    chosen = case((Other.id == 2, Other.payload["missing"]), else_=parent)
+    for column in (chosen, func.coalesce(Other.payload["missing"], parent)):
+        assert found(session, payload["order"].not_in(select(column))) == [1, 3]
+        assert found(session, Message.id.not_in(select(column))) == [1, 3]

@@ -79,7 +79,7 @@ def _compile_field(field: Bare, compiler: SQLCompiler, **options: Any) -> str:
     if current_where(compiler, options) is None and places.is_key(field, above):
         source = database.as_key(source, place)
     converted = _converted(source, form, place, database)
-    if places.is_listed(above):
+    if places.is_listed(field, above):
         converted = database.never_null(converted, place.form)
     sql = compiler.process(converted, **options)
     return f"({sql})" if isinstance(converted, sa.BinaryExpression) else sql

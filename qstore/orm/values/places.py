@@ -272,24 +272,30 @@ def _is_copy(value: object, expression: Any) -> bool:
     return isinstance(value, sa.ClauseElement) and value.compare(expression)
 
 
-def is_listed(ancestors: Sequence[Ancestor]) -> bool:
-    """Whether a field is the column of a subquery in IN or NOT IN."""
+def is_listed(field: Any, ancestors: Sequence[Ancestor]) -> bool:
+    """Whether a field is the column of a subquery in IN or NOT IN, or that column is NULL because the field is."""
     is_selected = False
+    child = field
     for element, clause in ancestors:
+        if isinstance(element, sa.ClauseList) or is_wrapper(element):
+            continue
+        is_query = is_selected and isinstance(element, (sa.SelectBase, sa.ScalarSelect))
         if isinstance(element, sa.Select) and clause == "columns":
             is_selected = True
-        elif isinstance(element, sa.ClauseList) or is_wrapper(element) or _is_distinct(element):
-            continue
-        elif not (is_selected and isinstance(element, (sa.SelectBase, sa.ScalarSelect))):
+        elif not is_query and not any(unwrapped(part) is child for part in _sources_of_null(element)):
             return is_selected and isinstance(element, sa.BinaryExpression) and element.operator in IN
+        child = element
     return False
 
 
-def _is_distinct(element: object) -> bool:
-    """Whether an element is `distinct(x)` or `func.distinct(x)`."""
-    if isinstance(element, sa.Function):
-        return element.name.lower() == "distinct"
-    return isinstance(element, sa.UnaryExpression) and element.operator is operators.distinct_op
+def _sources_of_null(expression: object) -> list[Any]:
+    """Return the parts of an expression whose NULL becomes its result."""
+    match expression:
+        case sa.Case() | sa.UnaryExpression(operator=operators.distinct_op):
+            return choices_of(expression)
+        case sa.Function() if expression.name.lower() in ("distinct", "coalesce", "ifnull"):
+            return choices_of(expression)[-1:]
+    return []
 
 
 def _needs_float(ancestors: Sequence[Ancestor]) -> bool:
