@@ -44,7 +44,7 @@ def readme_steps(source: Path) -> Iterator[tuple[str, Callable[[], object]]]:
         where = f"README.md, line {text.count(chr(10), 0, block.start()) + 1}"
         language, file, code = block.groups()
         if file:
-            yield where, partial(Path(file).write_text, code, encoding="utf-8")
+            yield where, partial(save, Path(file), code)
         elif language == "python":
             yield where, partial(run_code, code)
         else:
@@ -55,6 +55,11 @@ def readme_steps(source: Path) -> Iterator[tuple[str, Callable[[], object]]]:
                     yield f"{where}, {line}", create_tables
                 elif line.startswith(".venv/bin/alembic "):
                     yield f"{where}, {line}", partial(run_alembic, line)
+
+
+def save(file: Path, code: str) -> None:
+    file.parent.mkdir(exist_ok=True)  # the reader has run `alembic init`
+    file.write_text(code, encoding="utf-8")
 
 
 def run_code(code: str) -> None:
