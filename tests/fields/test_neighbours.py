@@ -42,6 +42,7 @@ def session(request, tmp_path):
         with Session(engine) as session:
             stores.localqueue(session).send_many(PAYLOADS)
             session.add_all([Order(id=1, details={"name": "ada"}), Order(id=2, details={"name": "cy"})])
+            session.flush()
             yield session
 
 
