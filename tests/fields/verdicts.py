@@ -31,6 +31,8 @@ _ERRORS_OF_POSTGRESQL = {
     Trait.FUNCTION_OF_ONE_TYPE: r"function \w+\([^)]*jsonb[^)]*\) does not exist",
     Trait.SELECTS_UNTYPED_FUNCTION: r"operator does not exist: .*jsonb",  # for the column of a subquery
 }
+_ERROR_OF_TURSO = "Scalar subquery is not supported in this context"
+"""Turso has no subquery in the argument of a window function, also without a field."""
 _NAMES = {**vars(sa), "marks": marks, "orders": orders, "order": orders.c}
 _NAMES |= {"Decimal": Decimal, "UTC": UTC, "date": date, "datetime": datetime}
 
@@ -54,6 +56,8 @@ class Outcome:
         match self.verdict:
             case Verdict.REFUSED:
                 return not self.query.traits.isdisjoint(MAY_BE_REFUSED[self.query.source.database])
+            case Verdict.ERROR if self.query.source.database == "turso":
+                return _ERROR_OF_TURSO in self.detail and ".over(" in self.query.code
             case Verdict.ERROR:
                 patterns = [pattern for trait, pattern in _ERRORS_OF_POSTGRESQL.items() if trait in self.query.traits]
                 return any(re.search(pattern, self.detail) for pattern in patterns)
