@@ -12,7 +12,7 @@ from qstore.explore.rows import limits
 from qstore.explore.rules.records import Problem
 from tests.support.dashboard_pages import Shop, browsing, crawl
 
-pytestmark = pytest.mark.usefixtures("without_doctor")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
 FIELDS = ("payload", "event", "cache", "group", "kind", "error", "reason", "traceback", "worker", "note")
 SECRETS = ("payload", "event", "group", "traceback")
@@ -45,7 +45,6 @@ def marked(tmp_path_factory):
     engine.dispose()
 
 
-@pytest.mark.slow
 def test_html_in_stored_text_stays_text_on_every_page(marked):
     pages = crawl(marked.engine)
     assert {address.partition("?")[0].removeprefix("./") for address in pages} == set(PAGES)
@@ -56,7 +55,6 @@ def test_html_in_stored_text_stays_text_on_every_page(marked):
     assert [field for field in FIELDS if markup(field) not in text] == []
 
 
-@pytest.mark.slow
 def test_a_reader_without_payloads_sees_no_payload_value_traceback_or_action(marked):
     pages = crawl(marked.engine, "read", show_payloads=False)
     source = " ".join(page.source for page in pages.values())
@@ -72,7 +70,6 @@ def test_a_confirmation_hides_the_payload(marked):
     assert "x-payload" not in page.source
 
 
-@pytest.mark.slow
 def test_values_that_an_error_quotes_are_hidden_with_the_payloads(shop):
     shop.add_dead_letters(1, "IntegrityError: UNIQUE\n[SQL: INSERT INTO cards VALUES (?)]\n[parameters: ('visa4111',)]")
     shop.add_failures(1, "ValidationError: card [type=int_parsing, input_value='visa4111', input_type=str]")
@@ -140,7 +137,6 @@ def test_workers_warns_only_about_queues_that_are_used(empty_engine):
         assert "No worker is alive for served, waiting." in visit("workers").text
 
 
-@pytest.mark.slow
 def test_the_pages_of_a_list_have_each_row_once_and_keep_the_filter(shop):
     shop.add_dead_letters(51, "Timeout")
     shop.add_dead_letters(1, "Refused")
@@ -204,7 +200,6 @@ def test_a_bulk_action_leaves_an_earlier_message_that_dies_after_the_confirmatio
     assert result.ids == [slow.id]
 
 
-@pytest.mark.slow
 def test_the_overview_names_a_group_that_waits_behind_a_failing_message(shop):
     shop.activity.note_worker(Presence("w", ["mails", "orders"], 5, "1.0"))
     shop.orders.publish_many([("acme", qstore.Event(kind="charge"))] * 2)
@@ -233,7 +228,6 @@ def test_a_wrong_address_gets_a_clear_error_and_none_of_its_text_becomes_a_resul
         assert "call us" not in visit("?done=redrive&count=call+us").source
 
 
-@pytest.mark.slow
 def test_the_verdict_waits_for_doctor_and_hints_do_not_spoil_it(shop):
     shop.mails.delete(shop.mails.send("gone"))  # otherwise, doctor finds an attempt of an id that was never given out
     shop.add_failures(1, "Timeout")
@@ -248,7 +242,6 @@ def test_the_verdict_waits_for_doctor_and_hints_do_not_spoil_it(shop):
     assert "1 thing needs attention" in shop.overview(None).text
 
 
-@pytest.mark.slow
 def test_each_problem_is_listed_once_and_leaves_before_doctor_runs_again(shop):
     shop.activity.note_worker(Presence("w", ["mails", "orders"], 5, "1.0"))
     shop.add_dead_letters(2, "Timeout")

@@ -31,6 +31,8 @@ from tests.support.reference_files import (
     statements,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def by_the_command(path: Path, store: str) -> None:
     done = alembic("-x", f"url={path}", "upgrade", "heads", cwd=path.parent)
@@ -57,7 +59,6 @@ def stamped_revisions(path: Path) -> list[str]:
 
 
 @pytest.mark.exhaustive_if(journal_mode="delete", store="transport")
-@pytest.mark.slow
 @pytest.mark.parametrize("way", UPGRADING)
 @pytest.mark.parametrize("journal_mode", ["delete", "wal"])
 @pytest.mark.parametrize("store", STORES)
@@ -72,7 +73,6 @@ def test_file_of_reference_implementation_is_upgraded_with_all_rows(
     assert schema(path) == schema(make_complete(tmp_path / "complete", store))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", UPGRADING)
 @pytest.mark.parametrize("store", STORES)
 def test_committed_rows_in_the_wal_of_a_crashed_process_are_kept(tmp_path: Path, store: str, way: str) -> None:
@@ -85,7 +85,6 @@ def test_committed_rows_in_the_wal_of_a_crashed_process_are_kept(tmp_path: Path,
 
 @pytest.mark.parametrize("way", UPGRADING)
 @pytest.mark.parametrize("store", STORES)
-@pytest.mark.slow
 def test_file_that_another_process_has_open_is_upgraded(tmp_path: Path, store: str, way: str) -> None:
     """The other process has written to the WAL, and uses its connection again after the upgrade."""
     path = make(tmp_path / f"{store}.sqlite", store, journal_mode="wal")
@@ -199,7 +198,6 @@ def test_stamp_completes_the_file_of_another_program(tmp_path: Path, store: str)
     assert schema(path) == schema(make_complete(tmp_path / "complete", store))
 
 
-@pytest.mark.slow
 def test_second_upgrade_changes_nothing(tmp_path: Path) -> None:
     path = make(tmp_path / "localkv.sqlite", "localkv", filled=True)
     open_store(path, "localkv").close()

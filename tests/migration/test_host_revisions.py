@@ -30,6 +30,8 @@ from tests.support.databases import empty_database
 from tests.support.host_revisions import Revisions, run_script
 from tests.support.reference_files import NEWEST
 
+pytestmark = pytest.mark.slow
+
 NAMING = Naming("qstore_")
 CREATE = f"op.create_qstore({NEWEST['transport']!r}, 'localkv.v1', {NEWEST['localqueue']!r}, prefix='qstore_')"
 CONVENTION = {"ix": "ix_%(column_0_label)s", "pk": "pk_%(table_name)s", "uq": "uq_%(table_name)s_%(column_0_name)s"}
@@ -71,7 +73,6 @@ def other_engine(empty_engine: Engine, tmp_path: Path) -> Iterator[Engine]:
         yield engine
 
 
-@pytest.mark.slow
 @pytest.mark.postgresql
 def test_a_revision_has_one_operation_for_the_stores_and_runs_on_both_databases(
     tmp_path: Path, empty_engine: Engine, other_engine: Engine
@@ -244,7 +245,6 @@ def test_other_extensions_can_call_the_filters_with_keywords(tmp_path: Path, emp
         assert context.run_object_filters(object_=None, name="report", type_="view", reflected=False, compare_to=None)
 
 
-@pytest.mark.slow
 @pytest.mark.postgresql
 def test_an_incomplete_store_in_another_schema_gets_a_revision(tmp_path: Path, engine: Engine) -> None:
     run_script(engine, "CREATE SCHEMA jobs")

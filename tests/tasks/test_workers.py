@@ -18,6 +18,8 @@ from tests.support import programs
 from tests.support.application import QUEUES, Application, Note, no_statements
 from tests.support.conditions import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_worker_handles_all_queues_or_the_named_ones(each_app: Application) -> None:
     app = each_app
@@ -208,7 +210,6 @@ def test_the_options_of_worker_apply(each_app: Application) -> None:
     assert events
 
 
-@pytest.mark.slow
 def test_an_async_worker_awaits_async_tasks_and_runs_sync_ones_in_threads(app: Application) -> None:
     threads = {}
 
@@ -270,7 +271,6 @@ worker = tasks.worker(orm.sessionmaker(engine))
 """
 
 
-@pytest.mark.slow
 def test_qstore_work_runs_the_chosen_queues(app: Application, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SHOP.format(url=app.engine.url.render_as_string(hide_password=False)))
     record = app.recorder()

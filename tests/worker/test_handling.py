@@ -29,6 +29,8 @@ from tests.support.shop import KINDS_BUT_MYSQL, Effect, Shop, id_of
 from tests.support.systems import only_unix
 from tests.support.write_lock import is_free
 
+pytestmark = pytest.mark.slow
+
 
 def add_effect(session: Session, message: Any) -> None:
     session.add(Effect(message=id_of(message)))

@@ -19,6 +19,8 @@ from tests.support.marks import MYSQL, POSTGRESQL, exhaustive
 from tests.support.shop import STORES, Base, Effect, Shop, async_engine, shop_on
 from tests.support.write_lock import is_free
 
+pytestmark = pytest.mark.slow
+
 
 def add(session: Session, *numbers: int) -> None:
     session.add_all([Effect(id=number, message=number) for number in numbers])
@@ -101,7 +103,6 @@ HABITS = [
 ]
 
 
-@pytest.mark.slow
 def test_own_transactions_of_a_handler_are_committed_with_the_ack_or_not_at_all(shop: Shop) -> None:
     seen: list[list[int]] = []
 

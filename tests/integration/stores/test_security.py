@@ -32,6 +32,8 @@ from qstore.transfer import copy
 from tests.support.backends import Backend
 from tests.support.situations import STORES
 
+pytestmark = pytest.mark.slow
+
 HOSTILE = [
     "'; DROP TABLE kv; --",
     '"; DROP TABLE "kv"; --',
@@ -103,7 +105,6 @@ RUNS_TEXT = {"eval", "exec", "compile", "__import__"}
 RUNS_COMMANDS = {"system", "popen", "load_extension", "enable_load_extension"}
 
 
-@pytest.mark.slow
 def test_the_source_never_runs_stored_data() -> None:
     """The source uses no pickle, no eval and no shell commands. It imports only modules whose names are constants."""
     found = {source: list(_find_code_execution(ast.parse(source.read_text(encoding="utf-8")))) for source in SOURCES}
