@@ -1,5 +1,7 @@
 """A field beside other parts of SQLAlchemy, such as a `Query`, a JSON column, or a column without a type."""
 
+from contextlib import nullcontext, suppress
+
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import case, func, select
@@ -55,10 +57,17 @@ def assert_refused(session: Session, statement: sa.Executable) -> None:
         session.execute(statement)
 
 
+def right_or_refused_by_mariadb(session):
+    """MariaDB would compare a field and the application's JSON by their texts."""
+    is_mariadb = getattr(session.get_bind().dialect, "is_mariadb", False)
+    return suppress(qstore.InvalidInput) if is_mariadb else nullcontext()
+
+
 def test_a_legacy_query_is_a_subquery(session):
     assert found(session, payload["order"].in_(session.query(Order.id))) == [1, 2]
     assert found(session, payload["order"] == session.query(func.min(Order.id))) == [1]
-    assert found(session, payload["name"].in_(session.query(Order.details["name"]))) == [1, 3]
+    with right_or_refused_by_mariadb(session):
+        assert found(session, payload["name"].in_(session.query(Order.details["name"]))) == [1, 3]
     orphans = session.query(Message).filter(payload["order"].not_in(session.query(Order.id)))
     assert orphans.delete(synchronize_session=False) == 1
 
@@ -109,8 +118,9 @@ def test_a_column_without_a_type_is_written_as_json(session):
 def test_a_type_with_a_json_variant_is_json(session):
     session.execute(sa.update(Order).values(archive=select(payload["code"]).where(Message.id == 1).scalar_subquery()))
     assert session.scalars(select(sa.cast(Order.archive, sa.Text))).all() == ['"7"', '"7"']
-    assert found(session, sa.exists().where(Order.archive == payload["code"])) == [1]
-    assert found(session, sa.exists().where(payload["code"] == Order.archive)) == [1]
+    with right_or_refused_by_mariadb(session):
+        assert found(session, sa.exists().where(Order.archive == payload["code"])) == [1]
+        assert found(session, sa.exists().where(payload["code"] == Order.archive)) == [1]
 
 
 @pytest.mark.filterwarnings("ignore:Column-expression-level unary")  # SQLAlchemy 2.1 prefers `select().distinct()`
@@ -120,7 +130,8 @@ def test_not_in_skips_the_rows_without_a_value_also_with_distinct(session, disti
     assert found(session, Message.id.not_in(parents)) == [1, 3]
     assert found(session, payload["order"].not_in(parents)) == [1, 3]
     names = select(distinct(payload["name"]))
-    assert session.scalars(select(Order.id).where(Order.details["name"].not_in(names))).all() == [2]
+    with right_or_refused_by_mariadb(session):
+        assert session.scalars(select(Order.id).where(Order.details["name"].not_in(names))).all() == [2]
     assert sorted(session.scalars(names)) == ["ada", "bob"]
     assert session.scalar(select(func.count(distinct(payload["name"])))) == 2
 
