@@ -1,6 +1,7 @@
 """The plugin with the options `--db`, `--slow`, `--all`, `--product`, `--seed` and `--repeat-timing`."""
 
 import os
+import re
 from collections import defaultdict
 from collections.abc import Generator
 from pathlib import Path
@@ -12,6 +13,7 @@ from tests.support import covering, mysql, seeds, servers
 
 _LISTED = (Path(__file__).parents[1] / "dear.txt").read_text(encoding="utf-8").splitlines()
 DEAR = {line for line in _LISTED if not line.startswith("#")}
+SLOW_FILE = re.compile(rb"^pytestmark = .*pytest\.mark\.slow", re.MULTILINE)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -30,6 +32,13 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError("--db mysql needs a server: set QSTORE_TEST_MYSQL_URL, or use .ci/with_mysql")
     if config.option.seed is not None:
         os.environ[seeds.VARIABLE] = str(config.option.seed)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Import no slow file for the quick cases. pytest does not ask about a file on its command line."""
+    if _wants_slow_cases(config) or not collection_path.match("test_*.py"):
+        return None
+    return True if SLOW_FILE.search(collection_path.read_bytes()) else None
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-k` and `-m`, so that the runs of parts add up to the whole
@@ -62,6 +71,10 @@ def _databases(config: pytest.Config) -> list[str]:
     return config.option.db or ["sqlite", "postgresql"]
 
 
+def _wants_slow_cases(config: pytest.Config) -> bool:
+    return bool(config.option.slow or config.option.all or config.option.product)
+
+
 def _markers(item: pytest.Item) -> set[str]:
     return {marker.name for marker in item.iter_markers()}
 
@@ -87,7 +100,7 @@ def _choose(config: pytest.Config, cases: list[pytest.Item], named_files: set[Pa
     candidates = [case for case in cases if not _is_exhaustive(case)]
     quick = [case for case in candidates if not case.get_closest_marker("slow")]
     is_named = cases[0].path in named_files
-    if not (is_named or config.option.slow or config.option.all or config.option.product):
+    if not (is_named or _wants_slow_cases(config)):
         return quick
     with_each_input = covering.complete(quick, candidates, covering.inputs)
     in_ci = quick if _is_dear(cases[0]) else with_each_input

@@ -99,6 +99,16 @@ def test_the_options_choose_among_the_combinations_of_parameters(tmp_path, optio
             assert any(value in case for case in cases), value
 
 
+@pytest.mark.parametrize(("options", "is_imported"), [("", False), ("--slow", True), ("test_slow.py", True)])
+def test_the_quick_cases_import_no_slow_file(tmp_path, options, is_imported):
+    (tmp_path / "test_slow.py").write_text(
+        "import pytest\npytestmark = [pytest.mark.slow]\nopen('imported', 'x').close()"
+    )
+    run("-m", "pytest", "-p", "tests.support.options", *options.split(), cwd=tmp_path, warnings_as="default")
+
+    assert (tmp_path / "imported").exists() == is_imported
+
+
 def test_each_dear_test_exists():
     functions = set(ci_reports.defined(ci_reports.TESTS))
     for listed in plugin.DEAR:
