@@ -13,6 +13,8 @@ from tests.support.backends import MOUNTED
 from tests.support.cli_runner import run
 from tests.support.reference_files import NEWEST
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def application(tmp_path: Path) -> Path:
@@ -61,7 +63,6 @@ def test_import_leaves_the_journal_mode_of_an_application(application: Path, tmp
     assert journal_mode(application) == "delete"
 
 
-@pytest.mark.slow
 def test_migrate_concerns_only_the_stores_that_an_application_has(application: Path) -> None:
     assert run("migrate", "check", application) == "No problems found.\n"
     assert json.loads(run("migrate", "upgrade", application, "--json")) == [NEWEST["localqueue"]]

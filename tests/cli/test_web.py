@@ -23,7 +23,7 @@ from qstore.dashboard import AsgiDashboard
 from tests.support.command import refused
 from tests.support.dashboard_calls import SAME_ORIGIN, act, call
 
-pytestmark = pytest.mark.usefixtures("queue", "without_doctor")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("queue", "without_doctor")]
 
 
 def basic(credentials: str) -> dict[str, str]:
@@ -82,7 +82,6 @@ def test_each_page_needs_the_token_and_its_address_leaves_a_cookie(tmp_path: Pat
         assert act(app, "pause", "localqueue", SAME_ORIGIN | browser).status_code == 303
 
 
-@pytest.mark.slow
 def test_without_a_password_it_prints_a_url_with_a_new_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     statuses = []
 
@@ -97,7 +96,6 @@ def test_without_a_password_it_prints_a_url_with_a_new_token(tmp_path: Path, mon
     assert statuses == [403, 403]
 
 
-@pytest.mark.slow
 def test_a_port_in_use_and_a_place_without_stores_are_errors_of_one_line(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -105,7 +103,6 @@ def test_a_port_in_use_and_a_place_without_stores_are_errors_of_one_line(tmp_pat
         assert "there is no store" in refused("web", "other.sqlite", "--port", port, cwd=tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM], ids=lambda each: each.name)
 def test_it_prints_its_url_logs_actions_and_ends_at_a_signal(tmp_path: Path, stop: signal.Signals) -> None:
     command = [sys.executable, "-m", "qstore", "web", str(tmp_path), "--port", "0", "--allow-changes"]
@@ -136,7 +133,6 @@ def test_the_demo_begins_nothing_on_a_busy_port(tmp_path: Path) -> None:
     assert (result.stdout, (tmp_path / "demo").exists()) == ("", False)
 
 
-@pytest.mark.slow
 def test_the_demo_waits_for_doctor_before_it_removes_its_file(monkeypatch: pytest.MonkeyPatch) -> None:
     files, waits = [], []
     monkeypatch.setattr("qstore.cli.demo.serve", lambda _, __, file, **___: files.append(Path(file)))

@@ -12,7 +12,7 @@ from tests.support.conditions import wait_until
 from tests.support.dashboard_pages import Shop, browsing
 from tests.support.marks import MYSQL, POSTGRESQL
 
-pytestmark = pytest.mark.usefixtures("without_doctor")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_doctor")]
 
 
 @pytest.fixture(autouse=True)
@@ -26,7 +26,6 @@ def ten_keys(prefix, value=b"x"):
     return {f"{prefix}{number}": value for number in range(10)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("empty_engine", ["sqlite", POSTGRESQL, MYSQL], indirect=True)
 def test_bars_are_ranked_by_keys_and_values(empty_engine):
     kv = Shop(empty_engine).keys
@@ -85,7 +84,6 @@ def test_hidden_payloads_hide_owners_and_all_but_the_first_word_of_a_lock(shop):
     assert "import:(hidden) hidden" in page.text
 
 
-@pytest.mark.slow
 def test_the_page_lists_only_some_of_many_prefixes_locks_and_topics(shop):
     shop.keys.put_many({f"{first}{second}:": b"x" for first in "abcde" for second in "abcdefghij"})
     shop.keys.put_many({f"qstore:{kind}:{number}": b"1" for kind in ("lock", "topic") for number in range(100)})

@@ -24,6 +24,8 @@ from tests.support.marks import MYSQL, POSTGRESQL
 from tests.support.situations import disposed
 from tests.support.systems import only_unix
 
+pytestmark = pytest.mark.slow
+
 metadata = MetaData()
 stores = qstore.mount(metadata)
 EVENT = qstore.Event(kind="placed")
@@ -63,7 +65,6 @@ def open_connections(engine):
     return connections
 
 
-@pytest.mark.slow
 def test_requests_that_hold_the_whole_pool_use_all_stores(engine):
     hold_the_pool = Barrier(POOL, timeout=PATIENCE)
     arrivals = iter(range(REQUESTS))
@@ -84,7 +85,6 @@ def test_requests_that_hold_the_whole_pool_use_all_stores(engine):
     assert len(stores.transport(engine).claim_many("worker", 100)) == REQUESTS
 
 
-@pytest.mark.slow
 def test_async_requests_that_hold_the_whole_pool_use_all_stores(url):
     engine = create_async_engine(async_url(url))
     hold_the_pool = asyncio.Barrier(POOL)

@@ -10,6 +10,8 @@ from qstore import AsyncLocalKvRepository, InvalidInput, LocalKvRepository, Stor
 from tests.support.conditions import PATIENCE
 from tests.support.databases import async_url
 
+pytestmark = pytest.mark.slow
+
 only_sqlite = pytest.mark.parametrize("kv_url", ["sqlite"], indirect=True)
 
 MIB = 2**20

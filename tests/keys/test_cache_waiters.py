@@ -14,6 +14,8 @@ from qstore.localkv.caches.layout import digest
 from tests.support.conditions import PATIENCE, wait_until
 from tests.support.databases import async_url
 
+pytestmark = pytest.mark.slow
+
 LOCK = f"qstore:lock:cache:pages:sha256:{digest('/')}"
 FOR_EVER = 10 * PATIENCE
 TOO_LARGE = "x" * 2**18

@@ -14,6 +14,8 @@ from tests.support.host_revisions import Revisions, run_script
 from tests.support.reference_files import NEWEST
 from tests.support.situations import disposed
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def stores() -> MountedStores:
@@ -24,7 +26,6 @@ def tables(engine: Engine) -> set[str]:
     return set(inspect(engine).get_table_names())
 
 
-@pytest.mark.slow
 def test_a_new_name_is_one_line_in_the_next_revision(tmp_path: Path, empty_engine: Engine) -> None:
     metadata = MetaData()
     stores = mount(metadata, queues=["mails"])
@@ -76,7 +77,6 @@ def test_to_means_all_queues_of_a_kind_and_stores_means_none(empty_engine: Engin
     assert migrate.current(empty_engine, naming=stores.queue("orders").naming) == ()
 
 
-@pytest.mark.slow
 def test_the_command_adds_no_queue_without_a_name(empty_engine: Engine, tmp_path: Path) -> None:
     migrate.upgrade(empty_engine, naming=Naming("qstore_").for_queue("mails"), stores=["localqueue"])
     before, place = tables(empty_engine), empty_engine.url.render_as_string(hide_password=False)

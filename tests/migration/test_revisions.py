@@ -25,6 +25,8 @@ from tests.support.host_revisions import Revisions, run_script
 from tests.support.next_release import NextRelease
 from tests.support.postgres_schema import execute
 
+pytestmark = pytest.mark.slow
+
 FROZEN = {
     "transport.v1": "80f1090d4d94",
     "transport.v1.1": "e3b0c44298fc",
@@ -174,7 +176,6 @@ def test_open_and_the_script_create_a_new_table(empty_engine: Engine, next_relea
     assert NOTES in migrate.sql(empty_engine.name, naming=MOUNTED)
 
 
-@pytest.mark.slow
 @pytest.mark.postgresql
 def test_a_role_that_may_not_create_a_new_table_goes_on_working(
     url: URL, engine: Engine, metadata: MetaData, next_release: NextRelease

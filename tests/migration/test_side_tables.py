@@ -16,8 +16,9 @@ from tests.support.opening import WAYS, host_engine, open_store, qstore_engine
 from tests.support.reference import ReferenceLocalQueue, ReferenceTransport
 from tests.support.reference_files import IN_FILE, SIDE_TABLES, make_complete, rows, run
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize("way", ["open", "open existing", "upgrade"])
 @pytest.mark.parametrize("store", WITH_SIDE_TABLES)
 def test_file_of_another_program_gets_side_tables_and_keeps_its_rows(tmp_path: Path, store: str, way: str) -> None:
@@ -42,7 +43,6 @@ def test_read_only_view_adds_no_side_tables(tmp_path: Path, store: str) -> None:
         assert summary.rows > 200
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("store", WITH_SIDE_TABLES)
 def test_downgrade_leaves_the_file_as_the_other_program_created_it(tmp_path: Path, store: str) -> None:
     path = filled(tmp_path / f"{store}.sqlite", store)
@@ -89,7 +89,6 @@ def test_upgrade_logs_that_it_fills_the_side_tables(tmp_path: Path, caplog: pyte
     assert str(path) in line
 
 
-@pytest.mark.slow
 def test_claims_of_an_open_store_fail_after_a_downgrade_until_the_next_upgrade(tmp_path: Path) -> None:
     path = tmp_path / "transport.sqlite"
     with open_store(path, "transport", event_type=str) as transport, qstore_engine(path) as engine:

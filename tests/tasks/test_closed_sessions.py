@@ -15,6 +15,8 @@ from qstore.backends.forgotten_commits import NOT_SENT, SEND_LOST
 from tests.support.application import Application, Note
 from tests.tasks.running import in_session
 
+pytestmark = pytest.mark.slow
+
 Warned = Callable[[], list[str]]
 
 
@@ -114,7 +116,6 @@ def test_the_abort_of_zope_counts_as_a_rollback(app: Application, warned: Warned
     assert warned() == ["closed"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("atomic", [True, False])
 def test_a_task_is_warned_only_if_its_close_drops_calls(each_app: Application, warned: Warned, atomic: bool) -> None:
     app = each_app

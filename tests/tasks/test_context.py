@@ -15,6 +15,8 @@ from tests.support.application import BOTH_KINDS, Application, Note, notes_in
 from tests.support.databases import async_url
 from tests.tasks.running import in_test
 
+pytestmark = pytest.mark.slow
+
 
 class Base(DeclarativeBase):
     pass

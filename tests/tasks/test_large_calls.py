@@ -9,6 +9,8 @@ from qstore.calls.schedules.keys import ScheduleId
 from qstore.calls.schedules.running import run_now
 from tests.support.application import Application, Note, message, only_sqlite
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 2 * 2**20
 UPLOAD = "x" * (LIMIT - 100)
 """Leaves room for the other fields of a message."""

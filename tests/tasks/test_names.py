@@ -10,6 +10,8 @@ import qstore
 from qstore import InvalidInput, Tasks
 from tests.support.application import Application, new_base, no_statements
 
+pytestmark = pytest.mark.slow
+
 
 @no_statements
 def test_a_task_is_found_by_its_name(app: Application) -> None:
@@ -88,7 +90,6 @@ def test_the_nicknames_of_cron(app: Application) -> None:
         assert tick.isoformat() == f"{expected}:00:00+00:00"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("queue", ["default", "orders"])
 def test_a_filter_for_a_task_includes_its_former_names(each_database: Application, queue: str) -> None:
     app, new = each_database, each_database.next_release()

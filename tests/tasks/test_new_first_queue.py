@@ -6,6 +6,8 @@ from sqlalchemy.orm import sessionmaker
 
 import qstore
 
+pytestmark = pytest.mark.slow
+
 MONTH = 28 * 86_400
 
 

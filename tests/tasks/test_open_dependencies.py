@@ -10,6 +10,8 @@ from tests.support.workflows import state_of
 from tests.tasks.kinds import mysql_in_ci
 from tests.tasks.running import in_session
 
+pytestmark = pytest.mark.slow
+
 REFUSED = "after: expected calls that are committed or in the same transaction"
 
 

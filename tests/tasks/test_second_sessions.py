@@ -13,6 +13,8 @@ from tests.support.application import Note, Own, notes_in, only_sqlite
 from tests.support.marks import POSTGRESQL
 from tests.support.workflows import state_of
 
+pytestmark = pytest.mark.slow
+
 scope = ContextVar("scope", default="main")
 
 

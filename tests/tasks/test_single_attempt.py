@@ -9,6 +9,8 @@ from tests.support.application import message
 from tests.support.conditions import PATIENCE, wait_until
 from tests.support.workflows import state_of
 
+pytestmark = pytest.mark.slow
+
 
 def wait_for_shutdown():
     attempt = current_call.get().attempt

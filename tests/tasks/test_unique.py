@@ -17,6 +17,8 @@ from tests.support.conditions import wait_until
 from tests.tasks.kinds import mysql_in_ci
 from tests.tasks.servers import is_blocked
 
+pytestmark = pytest.mark.slow
+
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 
 

@@ -26,6 +26,8 @@ from tests.support.filled_stores import fill, new_server, rows, run_on_file
 from tests.support.marks import on_postgresql
 from tests.support.situations import ROOT, mounted_disk
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
@@ -168,7 +170,6 @@ export(*sys.argv[1:], track=track)
 """
 
 
-@pytest.mark.slow
 def test_export_succeeds_after_an_earlier_one_was_killed(data: Path, tmp_path: Path) -> None:
     command = [sys.executable, "-c", KILLED, str(data), str(tmp_path / "file")]
     assert subprocess.run(command, cwd=ROOT, check=False, timeout=60).returncode == -signal.SIGKILL
@@ -178,7 +179,6 @@ def test_export_succeeds_after_an_earlier_one_was_killed(data: Path, tmp_path: P
     assert [name for name in names(tmp_path) if name.endswith(".partial")]
 
 
-@pytest.mark.slow
 def test_full_disk_leaves_no_file_and_keeps_the_earlier_export(data: Path, tmp_path: Path) -> None:
     with mounted_disk(tmp_path / "disk", "64k") as disk:
         export(data, disk / "file")
@@ -310,7 +310,6 @@ def test_export_is_one_snapshot_while_other_processes_write(source: str, data: P
     assert keys(tmp_path / "file") == ["key"]
 
 
-@pytest.mark.slow
 def test_text_that_is_not_utf8_is_exported_imported_and_copied(tmp_path: Path) -> None:
     """Another program can write such text, in any column."""
     for repository in (TransportRepository, LocalQueueRepository, LocalKvRepository):
@@ -338,7 +337,6 @@ def test_text_that_is_not_utf8_is_exported_imported_and_copied(tmp_path: Path) -
         assert found[0] == found[1] == found[2]
 
 
-@pytest.mark.slow
 def test_stores_in_the_database_of_an_application_are_exported(tmp_path: Path) -> None:
     fill(str(tmp_path / "data"))
     engine = create_engine(f"sqlite:///{tmp_path / 'shop.sqlite'}")

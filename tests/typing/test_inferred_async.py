@@ -24,6 +24,8 @@ from qstore import (
 from qstore.repository import Opening
 from tests.typing.host import STORES, Base, Cancelled, Order
 
+pytestmark = pytest.mark.slow
+
 Run = Callable[[Callable[[AsyncEngine, AsyncSession], Awaitable[None]]], None]
 
 

@@ -14,6 +14,8 @@ from qstore import AsyncTransportRepository, AsyncWorker, InvalidInput, Reject, 
 from tests.support.shop import STORES, Effect, Shop, shop_on
 from tests.worker.running import refusal
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def host(tmp_path: Path) -> Iterator[Shop]:

@@ -17,6 +17,8 @@ from tests.support.marks import MYSQL, POSTGRESQL, exhaustive
 from tests.support.shop import STORES, Shop, also_on_server, shop_on
 from tests.worker.running import lock_ends
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=also_on_server("open_engine"))
 def one_shop(request: pytest.FixtureRequest, tmp_path: Path, awaited: bool) -> Iterator[Shop]:

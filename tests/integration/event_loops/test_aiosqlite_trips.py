@@ -19,6 +19,8 @@ from tests.support.backends import MOUNTED
 from tests.support.cancelling import Tracing
 from tests.support.write_lock import is_free
 
+pytestmark = pytest.mark.slow
+
 
 @asynccontextmanager
 async def connected(path: Path, tracing: Tracing | None = None, **connect_args: Any) -> AsyncIterator[AsyncConnection]:

@@ -36,7 +36,7 @@ from qstore.repository.connections import awaiting
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 
-pytestmark = pytest.mark.postgresql
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 
 
 EVENT = Event(kind="placed")
@@ -148,7 +148,6 @@ def long_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(notifier, name, 3600)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("long_intervals")
 @pytest.mark.parametrize("way", SENDS)
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg", "psycopg_async"])
@@ -198,7 +197,6 @@ def test_a_long_transaction_does_not_silence_other_senders(engine, listener, mon
         assert count(listener) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["engine", "session", "async engine", "async session"])
 def test_claims_and_acks_notify_only_of_the_next_message_of_a_group(engine, listener, monkeypatch, kind):
     for name in ("NOTIFY_INTERVAL", "TRANSACTION_NOTIFY_INTERVAL"):

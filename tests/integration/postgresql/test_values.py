@@ -15,7 +15,7 @@ from qstore import FormatError, InvalidInput, Naming, PayloadTooLarge, migrate
 from tests.support import postgres
 from tests.support.backends import ON_A_SERVER, Backend, backend_of, parameters
 
-pytestmark = pytest.mark.postgresql
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql]
 
 
 RANDOM = random.Random(37)
@@ -167,7 +167,6 @@ def test_a_prefix_or_schema_that_needs_quoting_is_refused(name: str) -> None:
             qstore.mount(MetaData(), schema=name)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prefix", "schema"), [("select_", "user"), ("Qstore_", "Order"), ("a" * 30, None), ("qstore_", "public")]
 )

@@ -23,6 +23,8 @@ from tests.support.situations import (
 )
 from tests.support.systems import only_unix
 
+pytestmark = pytest.mark.slow
+
 
 def test_the_trap_is_real_a_copy_without_the_wal_file_has_lost_rows(tmp_path: Path) -> None:
     with LocalKvRepository.open(tmp_path) as kv:

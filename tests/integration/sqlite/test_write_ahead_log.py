@@ -16,6 +16,8 @@ from tests.support.processes import CONTEXT
 from tests.support.situations import ENGINES, disposed, host_engine, new_store, output_of, plain, reader_open
 from tests.support.systems import only_unix
 
+pytestmark = pytest.mark.slow
+
 PROCESSES = 12
 
 
@@ -36,7 +38,6 @@ def _open_all(barrier: Barrier, directory: str, answers: multiprocessing.SimpleQ
         raise
 
 
-@pytest.mark.slow
 def test_twelve_processes_can_open_the_same_new_files_at_once(tmp_path: Path) -> None:
     spawn = CONTEXT
     barrier, answers = spawn.Barrier(PROCESSES), spawn.SimpleQueue()
@@ -103,7 +104,6 @@ except Exception as error:
 """
 
 
-@pytest.mark.slow
 @only_unix("file system `unix-dotfile` in SQLite")
 def test_a_file_without_support_for_wal_mode_is_refused(tmp_path: Path) -> None:
     """For example on a network drive, where SQLite has no shared memory.
@@ -117,7 +117,6 @@ def test_a_file_without_support_for_wal_mode_is_refused(tmp_path: Path) -> None:
     assert "found: journal mode delete" in said
 
 
-@pytest.mark.slow
 def test_a_checkpoint_is_busy_during_a_read_and_empties_the_wal_afterwards(tmp_path: Path) -> None:
     path = new_store(tmp_path, "localkv")
     log = path.with_name(path.name + "-wal")
@@ -143,7 +142,6 @@ def test_the_wal_file_is_truncated_to_a_size_limit(tmp_path: Path) -> None:
         assert bare.execute("PRAGMA journal_size_limit").fetchall() == [(-1,)]
 
 
-@pytest.mark.slow
 def test_the_trap_is_real_a_partly_read_cursor_blocks_the_checkpoint(tmp_path: Path) -> None:
     """The driver reports that it is not in a transaction."""
     path = new_store(tmp_path, "localkv")

@@ -14,6 +14,8 @@ from qstore.models import KvEntry, QueueMessage, TransportMessage
 from tests.support.backends import Backend, ManualClock
 from tests.support.situations import disposed, new_store, plain
 
+pytestmark = pytest.mark.slow
+
 FAR = 4_102_444_800.0
 """A time in the year 2100. In milliseconds, it needs more than 32 bits."""
 

@@ -26,6 +26,8 @@ from qstore import (
 )
 from tests.support.situations import disposed
 
+pytestmark = pytest.mark.slow
+
 COUNT = """
 import sqlite3, sys
 connection = sqlite3.connect(sys.argv[1])
@@ -88,7 +90,6 @@ WRITES: dict[str, tuple[Any, str, Callable[[Any, int], object]]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", WRITES)
 def test_no_reported_write_is_lost_after_the_process_has_read_its_own_file(name: str, tmp_path: Path) -> None:
     """Closing any descriptor of a file releases all locks of the process. Another process can then delete the log."""

@@ -20,6 +20,8 @@ from qstore import LocalKvRepository, LocalQueueRepository, QstoreError, StoreBu
 from tests.support.situations import write_lock_held
 from tests.support.systems import only_linux, only_unix
 
+pytestmark = pytest.mark.slow
+
 REPOSITORIES: list[Any] = [TransportRepository, LocalKvRepository, LocalQueueRepository]
 
 
