@@ -14,6 +14,7 @@ import qstore
 from tests.support.application import Note, message
 from tests.support.conditions import wait_until
 from tests.support.workflows import pass_sleeps, step_with, workflow
+from tests.tasks.kinds import mysql_in_ci
 
 pytestmark = pytest.mark.slow
 
@@ -154,6 +155,7 @@ def test_a_run_that_times_out_frees_its_variables(each_app, videos, time_out):
     wait_until(lambda: videos[0]() is None)  # the worker does not wait for a thread that it has abandoned
 
 
+@mysql_in_ci("app")
 @pytest.mark.parametrize("commits", [0, 1, 2])
 def test_a_call_frees_its_session(app, videos, commits):
     """A session that waits for the collector keeps its call's message, which can have megabytes."""
