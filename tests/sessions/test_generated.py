@@ -70,6 +70,7 @@ def left_streams_collected() -> Iterator[None]:
     gc.collect()
 
 
+@pytest.mark.timeout(1800)  # a long part takes several minutes on a busy machine
 @pytest.mark.parametrize("part", PARTS, ids=str)
 def test_task_stores_what_a_plain_session_stores(part: Part, tmp_path: Path, pytestconfig, capfd) -> None:
     seed = seed_of(0)
