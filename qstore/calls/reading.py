@@ -15,7 +15,7 @@ from pydantic_core import from_json, to_json
 from sqlalchemy import inspect, or_, select
 
 from qstore.activity import ActivityRepository
-from qstore.calls import search, trail
+from qstore.calls import search_pages, trail
 from qstore.calls.batch_progress import progress_of_dependencies
 from qstore.calls.batches import BATCH
 from qstore.calls.causes import BY_CANCEL, Cause, cause_key
@@ -235,7 +235,7 @@ class CallReader:
         if limit is not None:
             most = check_int("limit", limit, at_least=1, at_most=most)
         deadline = time.monotonic() + seconds
-        page = search.page(self._queues_to_search(filter), self._clock, filter, most, after, deadline)
+        page = search_pages.page(self._queues_to_search(filter), self._clock, filter, most, after, deadline)
         return replace(page, calls=self._with_progress(page.calls))
 
     def refuse_nested_names(self, filter: CallFilter, seconds: float = inf) -> None:
@@ -246,7 +246,7 @@ class CallReader:
         for name in filter.arguments:
             if "." in name:
                 deadline = time.monotonic() + seconds
-                page = search.page(
+                page = search_pages.page(
                     self._queues_to_search(filter), self._clock, CallFilter.having(name), 1, None, deadline
                 )
                 if not page.calls and not page.is_cut:
