@@ -16,10 +16,11 @@ from types import ModuleType, SimpleNamespace
 from urllib.error import HTTPError
 
 import pytest
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, TypeAdapter, ValidationError
 from sqlalchemy import create_engine
 
 import qstore
+from qstore.common.quoted_values import printable
 from qstore.tasks.steps import stored_errors
 from tests.support.workflows import failing, pass_sleeps, state_of, workflow
 
@@ -83,6 +84,15 @@ def test_a_usual_error_keeps_its_class_text_and_attributes(error, attributes):
     assert traceback.format_exception_only(kept) == traceback.format_exception_only(error)
     if isinstance(error, HTTPError):
         error.close()
+
+
+def test_an_error_keeps_its_class_after_a_log_has_hidden_its_values():
+    error = Refused("no")
+    error.__cause__ = raised_by(TypeAdapter(int).validate_python, "secret")
+    logged = printable(error)
+
+    assert (type(logged).__name__, isinstance(logged, Refused)) == ("Refused", False)
+    assert type(replayed(error)) is Refused
 
 
 def test_enums_errors_and_plain_values_stay():

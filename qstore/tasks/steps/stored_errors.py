@@ -10,6 +10,7 @@ from typing import Any, Never
 from pydantic import ValidationError
 from pydantic_core import PydanticCustomError
 
+from qstore.common.quoted_values import STAND_IN
 from qstore.common.validation import HIGHEST_INTEGER
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.tasks.arguments.parameters import Parameters
@@ -32,8 +33,6 @@ Refuse = Callable[[str], Never]
 """The type of a function that raises an error because the task has used an attribute that was not stored."""
 
 _UNTYPED = Parameters.of_result(object.__call__)
-
-_STAND_IN = "_qstore_stand_in"
 
 
 def dump(error: BaseException, largest: int = HIGHEST_INTEGER) -> str:
@@ -77,7 +76,7 @@ def _dump_error(error: BaseException, depth: int) -> Stored:
                 attributes[name] = value
     with suppress(Exception):
         text = str(error)[:LARGEST_PAYLOAD]
-    stored: Stored = {"classes": [_name_of(cls) for cls in classes if _STAND_IN not in vars(cls)], "text": text}
+    stored: Stored = {"classes": [_name_of(cls) for cls in classes if STAND_IN not in vars(cls)], "text": text}
     if isinstance(error, BaseExceptionGroup):
         message = attributes.pop("message")
         stored["group"] = [message, [_dump_error(inner, depth) for inner in error.exceptions]]
@@ -154,7 +153,7 @@ def _name_of(cls: type) -> list[str]:
 
 def _subclasses(base: type, qualified_name: str) -> Iterator[Any]:
     """Yield the subclasses of `base` with this qualified name, in any module."""
-    if base.__qualname__ == qualified_name and _STAND_IN not in vars(base):
+    if base.__qualname__ == qualified_name and STAND_IN not in vars(base):
         yield base
     subclasses: list[type] = type.__subclasses__(base)
     for subclass in subclasses:
@@ -278,7 +277,7 @@ def _stand_in(classes: tuple[type, ...], text: str, attributes: dict[str, Any]) 
     It has the attributes as class attributes, which hide the read-only fields of a C type.
     """
     first = classes[0]
-    names = {"__module__": first.__module__, "__qualname__": first.__qualname__, _STAND_IN: True}
+    names = {"__module__": first.__module__, "__qualname__": first.__qualname__, STAND_IN: True}
     return type(first.__name__, classes, {**attributes, **names, "__str__": lambda _: text})
 
 
