@@ -7,6 +7,8 @@ import pytest
 from qstore import NATIVE, migrate, open_engine
 from tests.migration.key_versions import V1, V2, assert_format, file_of_another_program, run
 
+pytest.importorskip("turso", reason="the extra test-all contains it")
+
 pytestmark = pytest.mark.slow
 
 

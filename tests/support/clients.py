@@ -18,9 +18,15 @@ def _installed(program):
     return program
 
 
+def _sqlite_client():
+    """CI preloads the oldest SQLite into Python, and the client refuses to run with another version than its own."""
+    client = _installed("sqlite3")
+    return ["env", "-u", "LD_PRELOAD", client] if "LD_PRELOAD" in os.environ else [client]
+
+
 def _command(url):
     if url.get_backend_name() == "sqlite":
-        return [_installed("sqlite3"), "-bail", "-separator", SEPARATOR, "-nullvalue", "NULL", url.database]
+        return [*_sqlite_client(), "-bail", "-separator", SEPARATOR, "-nullvalue", "NULL", url.database]
     if url.get_backend_name() == "postgresql":
         output = ["-Atq", "-F", SEPARATOR, "-P", "null=NULL"]
         return [postgres.program("psql"), "-X", "-v", "ON_ERROR_STOP=1", *output, _address(url)]
@@ -44,7 +50,7 @@ def _mysql_login(url):
 def dump(url):
     """Return a backup of a database as a script, made with the database's own tool."""
     if url.get_backend_name() == "sqlite":
-        command = [_installed("sqlite3"), url.database, ".dump"]
+        command = [*_sqlite_client(), url.database, ".dump"]
     elif url.get_backend_name() == "postgresql":
         command = [postgres.program("pg_dump"), _address(url)]
     else:
