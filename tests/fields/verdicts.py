@@ -31,8 +31,13 @@ _ERRORS_OF_POSTGRESQL = {
     Trait.FUNCTION_OF_ONE_TYPE: r"function \w+\([^)]*jsonb[^)]*\) does not exist",
     Trait.SELECTS_UNTYPED_FUNCTION: r"operator does not exist: .*jsonb",  # for the column of a subquery
 }
-_ERROR_OF_TURSO = "Scalar subquery is not supported in this context"
-"""Turso has no subquery in the argument of a window function, also without a field."""
+_LIMITS = {
+    "Scalar subquery is not supported in this context": r"\.over\(",  # turso, in the argument of a window function
+    "parser stack overflow": r"\bselect\((?s:.*)\bselect\(",  # SQLite before 3.46
+    "(builtins.AssertionError)": r"\btuple_\(",  # SQLAlchemy 2.0, for a list of tuples that stands in a query twice
+    "integer out of range": r"\b\d+ [-+*] func\.",  # SQLAlchemy types the result as Integer, and so its other side
+}
+"""The errors that plain columns can give too, each with the code that can cause it."""
 _NAMES = {**vars(sa), "marks": marks, "orders": orders, "order": orders.c}
 _NAMES |= {"Decimal": Decimal, "UTC": UTC, "date": date, "datetime": datetime}
 
@@ -56,12 +61,16 @@ class Outcome:
         match self.verdict:
             case Verdict.REFUSED:
                 return not self.query.traits.isdisjoint(MAY_BE_REFUSED[self.query.source.database])
-            case Verdict.ERROR if self.query.source.database == "turso":
-                return _ERROR_OF_TURSO in self.detail and ".over(" in self.query.code
+            case Verdict.ERROR if self._has_met_limit:
+                return True
             case Verdict.ERROR:
                 patterns = [pattern for trait, pattern in _ERRORS_OF_POSTGRESQL.items() if trait in self.query.traits]
                 return any(re.search(pattern, self.detail) for pattern in patterns)
         return self.verdict is Verdict.RIGHT
+
+    @property
+    def _has_met_limit(self) -> bool:
+        return any(error in self.detail and re.search(code, str(self.query)) for error, code in _LIMITS.items())
 
     def __str__(self) -> str:
         return f"# {self.verdict}, with p = {self.query.source.name}\n{self.query}\n# {self.detail}"
