@@ -102,6 +102,7 @@ def statements_of_backlog(engine: Engine, queue: str) -> list[str]:
             thread.join()
 
 
+@pytest.mark.timing  # on a stalled machine, the worker's polls and renewals add commits
 @pytest.mark.parametrize(
     ("database", "queue", "most_statements", "most_commits"),
     [
