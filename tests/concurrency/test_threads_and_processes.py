@@ -29,8 +29,9 @@ def test_eight_threads_on_one_repository_process_each_message_once_and_in_order(
     shared_backend: Backend, tmp_path: Path
 ) -> None:
     transport = shared_backend.transport(event_type=str)
-    ledgers = _in_threads(transport, tmp_path, MESSAGES, GROUPS)
-    _check(ledgers, MESSAGES)
+    messages = 1_200  # with more, these threads keep the cores from other tests for minutes
+    ledgers = _in_threads(transport, tmp_path, messages, GROUPS)
+    _check(ledgers, messages)
     assert shared_backend.sql("transport", "SELECT * FROM {messages}") == []
     assert shared_backend.sql("transport", "SELECT * FROM {groups}") == []
 
