@@ -63,7 +63,7 @@ def test_a_job_sends_on_its_session_before_the_commit_or_on_the_engine_after_it(
 
 @pytest.fixture
 def impatient_sessions(app):
-    """Sessions that do not wait for the write lock."""
+    """Sessions that do not wait for a lock. A job that must succeed cannot use them: its worker takes locks too."""
     engine = create_engine(app.engine.url, connect_args={"timeout": 0})
     yield sessionmaker(engine)
     engine.dispose()
@@ -85,10 +85,10 @@ def test_on_sqlite_a_job_that_also_uses_the_tasks_session_blocks_itself(app, imp
 
 
 @only_sqlite
-def test_on_sqlite_a_job_can_commit_its_own_session_before_it_uses_the_tasks(app, impatient_sessions):
+def test_on_sqlite_a_job_can_commit_its_own_session_before_it_uses_the_tasks(app):
     @app.task(retry_delay=0)
     def job(session: Session) -> None:
-        with impatient_sessions() as own:
+        with app.sessions() as own:
             commit_and_fail_once(own)
         session.add(Note(text="booked"))
 
@@ -99,14 +99,17 @@ def test_on_sqlite_a_job_can_commit_its_own_session_before_it_uses_the_tasks(app
 
 @only_sqlite
 def test_on_sqlite_a_test_needs_a_worker_because_drain_holds_the_write_lock(app, impatient_sessions):
+    session_local = impatient_sessions
+
     @app.task()
     def job() -> None:
-        with impatient_sessions.begin() as session:
+        with session_local.begin() as session:
             session.add(Note(text="stored"))
 
     job.send(app.engine)
     with app.sessions() as session, pytest.raises(OperationalError, match="database is locked"):
         app.tasks.drain(session)
+    session_local = app.sessions
     assert app.drain() == 1
     assert app.notes() == ["stored"]
 
