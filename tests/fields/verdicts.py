@@ -2,6 +2,7 @@
 
 import math
 import re
+import sqlite3
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -31,13 +32,15 @@ _ERRORS_OF_POSTGRESQL = {
     Trait.FUNCTION_OF_ONE_TYPE: r"function \w+\([^)]*jsonb[^)]*\) does not exist",
     Trait.SELECTS_UNTYPED_FUNCTION: r"operator does not exist: .*jsonb",  # for the column of a subquery
 }
-_LIMITS = {
-    "Scalar subquery is not supported in this context": r"\.over\(",  # turso, in the argument of a window function
-    "parser stack overflow": r"\bselect\((?s:.*)\bselect\(",  # SQLite before 3.46
-    "(builtins.AssertionError)": r"\btuple_\(",  # SQLAlchemy 2.0, for a list of tuples that stands in a query twice
-    "integer out of range": r"\b\d+ [-+*] func\.",  # SQLAlchemy types the result as Integer, and so its other side
-}
-"""The errors that plain columns can give too, each with the code that can cause it."""
+_LIMITS: dict[str, dict[str, str]] = {database: {} for database in MAY_BE_REFUSED}
+"""For each database, the errors that plain columns can give too, each with the code that can cause it."""
+_LIMITS["turso"]["Scalar subquery is not supported in this context"] = r"\.over\("  # in a window function's argument
+_LIMITS["postgresql"]["integer out of range"] = r"\b\d+ [-+*] func\."  # SQLAlchemy types both sides as Integer
+if sqlite3.sqlite_version_info < (3, 46):
+    _LIMITS["sqlite"]["parser stack overflow"] = r"\bselect\((?s:.*)\bselect\("
+if sa.__version__.startswith("2.0."):
+    for _limits in _LIMITS.values():
+        _limits["(builtins.AssertionError)"] = r"\btuple_\("  # for a list of tuples that stands in a query twice
 _NAMES = {**vars(sa), "marks": marks, "orders": orders, "order": orders.c}
 _NAMES |= {"Decimal": Decimal, "UTC": UTC, "date": date, "datetime": datetime}
 
@@ -70,7 +73,8 @@ class Outcome:
 
     @property
     def _has_met_limit(self) -> bool:
-        return any(error in self.detail and re.search(code, str(self.query)) for error, code in _LIMITS.items())
+        limits = _LIMITS[self.query.source.database]
+        return any(error in self.detail and re.search(code, str(self.query)) for error, code in limits.items())
 
     def __str__(self) -> str:
         return f"# {self.verdict}, with p = {self.query.source.name}\n{self.query}\n# {self.detail}"
