@@ -13,7 +13,7 @@ from tests.support import covering, mysql, seeds, servers
 
 _LISTED = (Path(__file__).parents[1] / "dear.txt").read_text(encoding="utf-8").splitlines()
 DEAR = {line for line in _LISTED if not line.startswith("#")}
-SLOW_FILE = re.compile(rb"^pytestmark = .*pytest\.mark\.slow", re.MULTILINE)
+SLOW_FILE = re.compile(rb"^pytestmark = (\[\r?\n(    .*\n)*)?.*pytest\.mark\.slow", re.MULTILINE)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

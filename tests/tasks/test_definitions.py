@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session as CheckedSession
     from sqlalchemy.orm import Session as Database
 
+pytestmark = pytest.mark.slow
+
 
 class ShopSession(Session):
     pass

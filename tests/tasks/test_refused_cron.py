@@ -6,6 +6,8 @@ from qstore import InvalidInput
 from qstore.calls.schedules.timetable import from_definition, timetable
 from tests.tasks.scheduling import send_ticks, set_clock
 
+pytestmark = pytest.mark.slow
+
 MISLEADING = ["0 * 1-31 * MON", "*/90 * * * *"]
 """Both tick at each full hour."""
 

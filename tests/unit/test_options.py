@@ -100,10 +100,9 @@ def test_the_options_choose_among_the_combinations_of_parameters(tmp_path, optio
 
 
 @pytest.mark.parametrize(("options", "is_imported"), [("", False), ("--slow", True), ("test_slow.py", True)])
-def test_the_quick_cases_import_no_slow_file(tmp_path, options, is_imported):
-    (tmp_path / "test_slow.py").write_text(
-        "import pytest\npytestmark = [pytest.mark.slow]\nopen('imported', 'x').close()"
-    )
+@pytest.mark.parametrize("marks", ["[pytest.mark.slow]", "[\n    pytest.mark.skip,\n    pytest.mark.slow,\n]"])
+def test_the_quick_cases_import_no_slow_file(tmp_path, marks, options, is_imported):
+    (tmp_path / "test_slow.py").write_text(f"import pytest\npytestmark = {marks}\nopen('imported', 'x').close()")
     run("-m", "pytest", "-p", "tests.support.options", *options.split(), cwd=tmp_path, warnings_as="default")
 
     assert (tmp_path / "imported").exists() == is_imported
