@@ -3,7 +3,7 @@
 import sqlite3
 import sys
 import threading
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from itertools import count
 
 import pytest
@@ -789,6 +789,36 @@ def test_a_streamed_read_after_a_committed_write_takes_the_write_lock(app):
 
     assert state_after_worker(app, define(app, then=stream)) == "dead"
     assert "database is locked" in app.reasons()[0]
+
+
+@contextmanager
+def reader_that_outlasts_the_busy_timeout(session):
+    """Without WAL mode, a commit waits for all readers."""
+    with closing(session.connection().connection.cursor()) as cursor:
+        cursor.execute("PRAGMA busy_timeout = 0")
+        try:
+            with closing(sqlite3.connect(session.get_bind().url.database)) as reader:
+                reader.executescript("BEGIN; SELECT count(*) FROM notes")
+                yield
+        finally:
+            cursor.execute("PRAGMA busy_timeout = 5000")
+
+
+@pytest.mark.parametrize("each_app", ["sqlite", "async sqlite"], indirect=True)
+def test_a_first_commit_that_a_reader_blocks_is_a_conflict(each_app):
+    attempts = []
+
+    @each_app.task(retry_on=KeyError)
+    def mail(session: Session) -> None:
+        attempts.append(message().attempt)
+        with reader_that_outlasts_the_busy_timeout(session) if len(attempts) == 1 else nullcontext():
+            commit(session)
+
+    mail.send(each_app.engine)
+    each_app.drain()
+    assert each_app.reasons() == []
+    assert attempts == [1, 1]
+    assert each_app.notes() == ["mailed"]
 
 
 @only_sqlite
