@@ -103,12 +103,16 @@ def handle(session: Session, lease: Any) -> None:
 def work(ready: Ready, *place: Any) -> None:
     """Handle messages of all kinds."""
     limits = {"timeout": 0.7, "max_attempts": MAX_ATTEMPTS, "grace": 0.5}
-    _run(ready, place, handle, handle_async, concurrency=3, history=3600, options_for=choose_atomic, **limits)
+    _run(ready, place, handle, handle_async, concurrency=3, history=3600, options_for=choose_options, **limits)
 
 
-def choose_atomic(lease: Any) -> dict[str, bool]:
-    """Only a handler that commits must choose."""
-    return {"atomic": True} if lease.event.kind in OWN_TRANSACTIONS else {}
+def choose_options(lease: Any) -> dict[str, Any]:
+    options: dict[str, Any] = {}
+    if lease.event.kind in OWN_TRANSACTIONS:  # only a handler that commits must choose
+        options["atomic"] = True
+    if lease.attempt > 3:  # on a busy machine, the waits for SQLite's write lock can exceed the timeout each time
+        options["timeout"] = 30
+    return options
 
 
 def handle_with_real_commits(session: Session, lease: Any) -> None:

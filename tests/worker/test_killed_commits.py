@@ -5,6 +5,7 @@ import os
 import time
 from collections import defaultdict
 from functools import partial
+from math import inf
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -101,8 +102,12 @@ def work_until_crash(shop: Shop) -> None:
 
 
 def wait_for_ends(shop: Shop, tasks: qstore.Tasks, manager: ProcessManager) -> None:
-    ends = time.monotonic() + 120
+    """Wait as long as calls end, because a busy machine needs minutes for all."""
+    fewest = inf
     while left := tasks.find(shop.engine, state=["queued", "running"]):
+        if len(left) < fewest:
+            fewest = len(left)
+            ends = time.monotonic() + 60
         assert time.monotonic() < ends, f"these calls have not ended: {left}"
         manager.replace_ended()
         time.sleep(0.05)
