@@ -118,13 +118,17 @@ def stop() -> None:
     _emptied.clear()
 
 
+def statements_on(url: URL) -> dict[int, bytes]:
+    """Return the start of the statement of each session on a database. It can end within a character."""
+    with connect(server()) as connection, connection.cursor() as cursor:
+        cursor.execute("SET character_set_results = binary")
+        cursor.execute("SHOW PROCESSLIST")
+        return {row[0]: row[7] or b"" for row in cursor if row[3] == str(url.database).encode()}
+
+
 def end_sessions(url: URL) -> None:
     """Kill the sessions on a database."""
-    # On MySQL 9, `information_schema.processlist` fails while any statement has an emoji.
-    sessions = [
-        session for session, _, _, database, *_ in rows(server(), "SHOW PROCESSLIST") if database == url.database
-    ]
-    for session in sessions:
+    for session in statements_on(url):
         with suppress(pymysql.Error):  # it has ended
             rows(server(), f"KILL {session}")
 
