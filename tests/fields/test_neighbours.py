@@ -1,5 +1,6 @@
 """A field beside other parts of SQLAlchemy, such as a `Query`, a JSON column, or a column without a type."""
 
+import json
 from contextlib import nullcontext, suppress
 
 import pytest
@@ -26,7 +27,7 @@ class Order(Base):
     archive = mapped_column(sa.Text().with_variant(JSONB(), "postgresql").with_variant(sa.JSON(), "mysql"))
 
 
-stores = qstore.mount(Base, stores=["localqueue"])
+stores = qstore.mount(Base, stores=["localqueue", "localkv"])
 Message = stores.QueueMessage
 Other = aliased(Message)
 payload = Message.payload
@@ -70,6 +71,18 @@ def test_a_legacy_query_is_a_subquery(session):
         assert found(session, payload["name"].in_(session.query(Order.details["name"]))) == [1, 3]
     orphans = session.query(Message).filter(payload["order"].not_in(session.query(Order.id)))
     assert orphans.delete(synchronize_session=False) == 1
+
+
+@pytest.mark.parametrize("text", ["Dée", "😀", "\\u00e9"])
+def test_contains_reads_the_escapes_of_another_json_writer(session, text):
+    document = {"tags": ["a", text], "user": {"city": text}, "users": [{"city": text}]}
+    for key, is_ascii in ("escaped", True), ("plain", False):
+        stores.localkv(session).put(key, json.dumps(document, ensure_ascii=is_ascii).encode())
+    value = stores.KvEntry.value_json
+    keys = select(stores.KvEntry.key).order_by(stores.KvEntry.key)
+    for name, wanted in ("tags", text), ("tags", [text]), ("user", {"city": text}), ("users", {"city": text}):
+        assert session.scalars(keys.where(value[name].contains(wanted))).all() == ["escaped", "plain"], wanted
+    assert session.scalars(keys.where(value["tags"].contains("é"))).all() == []
 
 
 def test_the_rows_of_a_result_are_refused(session):

@@ -31,8 +31,8 @@ SAME_TREES = """(SELECT count(*) FROM json_tree({0}) AS qstore_a, json_tree({1})
 """SQLite's condition for two lists or objects with the same value, to be formatted with their JSON."""
 
 _EXTRA_BACKSLASH = rb"(?<!\\)\\(?=\\u(?!00[0-7])[0-9a-fA-F]{4})"
-_UNESCAPED = f"json_unquote(regexp_replace(json_quote({{}}), _utf8mb4 x'{_EXTRA_BACKSLASH.hex()}', ''))"
-"""JSON with its characters beyond ASCII in place of their escapes, which MariaDB's `json_equals` does not decode."""
+UNESCAPED = f"json_unquote(regexp_replace(json_quote({{}}), _utf8mb4 x'{_EXTRA_BACKSLASH.hex()}', ''))"
+"""JSON with its characters beyond ASCII in place of their escapes, which MariaDB's comparisons do not decode."""
 
 _equals = define(
     sa.Boolean(),
@@ -41,7 +41,7 @@ _equals = define(
     "<0> = <1>",
     "json_extract(<4>, '$') = json_extract(<5>, '$')",
     f"""CASE WHEN <5> IS NULL THEN NULL WHEN json_type(<4>) = 'STRING' THEN json_type(<5>) = 'STRING' AND <0> = <1>
-    WHEN <4> IS NOT NULL THEN json_equals({_UNESCAPED.format("<4>")}, {_UNESCAPED.format("<5>")}) END""",
+    WHEN <4> IS NOT NULL THEN json_equals({UNESCAPED.format("<4>")}, {UNESCAPED.format("<5>")}) END""",
 )
 """Arguments: both sides as `NATIVE` or `MEMBER`, as `SQLALCHEMY_JSON`, and as `KEY` or `VALUE`."""
 

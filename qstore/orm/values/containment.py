@@ -6,7 +6,7 @@ import sqlalchemy as sa
 
 from qstore.formats.naming import MYSQL
 from qstore.orm.functions import Sql, define
-from qstore.orm.values.comparisons import SAME_TREES, as_text, json_operand
+from qstore.orm.values.comparisons import SAME_TREES, UNESCAPED, as_text, json_operand
 from qstore.orm.values.forms import PLAIN, Form, InForm, form_of
 from qstore.orm.values.parameters import JsonText, dumped, operand
 from qstore.orm.values.refusals import refuse
@@ -31,23 +31,28 @@ def _has_each(wanted: str, condition: str) -> str:
     return f"NOT EXISTS (SELECT 1 FROM json_each({wanted}) AS qstore_wanted WHERE NOT {has_match})"  # noqa: S608  constants
 
 
+def _on_mysql(condition: str) -> tuple[str, str]:
+    """Return the SQL for MySQL and for MariaDB of a condition that compares `{0}` and `{1}`."""
+    return condition.format("<0>", "<1>"), condition.format(UNESCAPED.format("<0>"), UNESCAPED.format("<1>"))
+
+
 _has_scalar = define(
     sa.Boolean(),
     "EXISTS (SELECT 1 FROM json_each(<0>) AS qstore_had WHERE qstore_had.atom = json_extract(<1>, '$'))",
     "<0> @> <1>",
-    "json_contains(<0>, <1>)",
+    *_on_mysql("json_contains({0}, {1})"),
 )
 _has_items = define(
     sa.Boolean(),
     _has_each("CASE json_type(<1>) WHEN 'array' THEN <1> ELSE '[' || <1> || ']' END", _SAME_ITEM),
     """NOT EXISTS (SELECT jsonb_array_elements(CAST('[]' AS jsonb) || <1>) EXCEPT SELECT jsonb_array_elements(<0>))""",
-    "CASE json_type(<1>) WHEN 'OBJECT' THEN json_overlaps(<0>, <1>) ELSE json_contains(<0>, <1>) END",
+    *_on_mysql("CASE json_type(<1>) WHEN 'OBJECT' THEN json_overlaps({0}, {1}) ELSE json_contains({0}, {1}) END"),
 )
 _has_fields = define(
     sa.Boolean(),
     _has_each("<1>", f"qstore_had.key = qstore_wanted.key AND {_SAME_ITEM}"),
     "(<0> || <1>) = <0>",
-    "json_contains(<0>, <1>)",
+    *_on_mysql("json_contains({0}, {1})"),
 )
 
 
