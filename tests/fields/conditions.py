@@ -215,6 +215,8 @@ class Conditions(Expressions):
         items = [field.evaluate(row) for row in rows if field.evaluate(row) is not None]
         if not items:
             return self._in_list(depth)
+        if kind is Kind.BOOLEAN:
+            self.traits.add(Trait.BOOLEAN_AMONG_FIELDS)
         return self._membership(self.column(kind), f"select({field.code}).where({_among(rows)})", items)
 
     def _in_fields(self, json: Term, field: Term) -> Term:

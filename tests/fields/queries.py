@@ -26,6 +26,8 @@ class Trait(Enum):
     """The result of a function such as `lag`, `nullif` or `greatest` of fields alone is selected."""
     COMPUTED_COLUMN_AS_OPERAND = auto()
     """A subquery's column that is a function of fields stands beside a column, or in a function."""
+    BOOLEAN_AMONG_FIELDS = auto()
+    """A boolean column stands in IN with a subquery of fields."""
     FUNCTION_OF_ONE_TYPE = auto()
     """A field is the argument of a function such as `lower` or `abs`, which PostgreSQL does not have for jsonb."""
 

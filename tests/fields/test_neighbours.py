@@ -85,6 +85,17 @@ def test_contains_reads_the_escapes_of_another_json_writer(session, text):
     assert session.scalars(keys.where(value["tags"].contains("é"))).all() == []
 
 
+def test_a_missing_field_does_not_silently_empty_not_in_of_booleans(session):
+    stores.localqueue(session).send({"paid": False})
+    paid = payload["paid"]
+    is_first = sa.type_coerce(Order.id == 1, sa.Boolean)
+    statement = select(Order.id).where(is_first.not_in(select(paid)))
+    if session.get_bind().name == "postgresql":
+        assert_refused(session, statement)
+        statement = select(Order.id).where(is_first.not_in(select(paid.as_boolean()).where(paid.is_not(None))))
+    assert session.scalars(statement).all() == [1]
+
+
 def test_the_rows_of_a_result_are_refused(session):
     for rows in (session.query(Order.id).all(), session.execute(select(Order.id)).mappings()):
         with pytest.raises(qstore.InvalidInput, match="scalars"):

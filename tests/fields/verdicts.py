@@ -20,7 +20,7 @@ _ON_MYSQL = _ANYWHERE | {Trait.LATE_PARAMETER_FIRST, Trait.SELECTS_UNTYPED_FUNCT
 MAY_BE_REFUSED = {
     "sqlite": _ANYWHERE,
     "turso": _ANYWHERE,
-    "postgresql": _ANYWHERE | {Trait.LATE_PARAMETER_FIRST, Trait.MIN_OR_MAX},
+    "postgresql": _ANYWHERE | {Trait.LATE_PARAMETER_FIRST, Trait.MIN_OR_MAX, Trait.BOOLEAN_AMONG_FIELDS},
     "mysql": _ON_MYSQL,
     "mariadb": _ON_MYSQL
     | {Trait.MIN_OR_MAX, Trait.SORTED_BY_LABEL, Trait.SORTED_BY_FUNCTION, Trait.UNCONVERTED_JSON_COLUMN},

@@ -75,6 +75,8 @@ class Postgresql(Database):
 
     @override
     def never_null(self, converted: Sql, form: Form) -> Sql:
+        if form is Form.BOOLEAN:
+            refuse("PostgreSQL has no third boolean that could stand for a missing field in the subquery of IN")
         return _NEVER_NULL[form](converted) if form in _NEVER_NULL else converted
 
 
