@@ -96,6 +96,11 @@ def test_a_missing_field_does_not_silently_empty_not_in_of_booleans(session):
     assert session.scalars(statement).all() == [1]
 
 
+def test_the_bounds_of_between_convert_the_fields_in_a_function_without_a_type(session):
+    assert found(session, func.nullif(payload["count"], payload["order"]).between(4, 10)) == [2, 3]
+    assert found(session, func.nullif(payload["name"], payload["code"]).between("b", "c")) == [2]
+
+
 def test_the_rows_of_a_result_are_refused(session):
     for rows in (session.query(Order.id).all(), session.execute(select(Order.id)).mappings()):
         with pytest.raises(qstore.InvalidInput, match="scalars"):

@@ -6,6 +6,7 @@ from typing import Any, override
 
 import sqlalchemy as sa
 from sqlalchemy.sql import operators
+from sqlalchemy.sql.elements import ExpressionClauseList
 from sqlalchemy.types import NullType, TypeEngine
 
 from qstore.compat.sqlalchemy.ancestors import WithOwnColumns, own_order, unwrapped, variants_of
@@ -214,6 +215,8 @@ def form_of(expression: Any, position: int = 0) -> Form | None:
             return form_of(inner.element, position)
         case sa.Tuple():
             return form_of(inner.clauses[position])
+        case ExpressionClauseList(operator=operators.and_, type=NullType()):  # the bounds of BETWEEN
+            return _common(map(form_of, inner.clauses))
         case sa.BindParameter(type=sa.TupleType() | ValueType()):
             return Form.ARGUMENT
         case sa.ColumnElement(type=ValueType() | NullType()):
