@@ -2,13 +2,17 @@
 
 import operator
 from collections.abc import Callable
+from datetime import timedelta, timezone
 from statistics import fmean
 from typing import Any, override
 
-from tests.fields.documents import COMPLETE_ROWS, TOP_FIELDS, Kind, Row
+from tests.fields import jsonb
+from tests.fields.documents import COMPLETE_ROWS, INSTANTS, TOP_FIELDS, Field, Kind, Row
 from tests.fields.expressions import CONSTANTS, Expressions
+from tests.fields.parts import OTHER_SHAPES, random_part
 from tests.fields.queries import Trait
 from tests.fields.terms import (
+    CONVERSIONS,
     Term,
     Undefined,
     choosing,
@@ -29,6 +33,10 @@ TEXT_TESTS: dict[str, Callable[[str, str], bool]] = {
 }
 PARTS_OF_TEXTS = ["Ann", "nn", "ée", "1", "O'", "Lee", '"', "[", "rain"]
 """LIKE finds what Python finds: these have no wildcard, and no stored text has them in another case."""
+TESTS_FOR_NONE = {"{}.is_(None)": True, "({} == None)": True, "{}.is_not(None)": False, "({} != None)": False}
+"""Each test, and its result for None."""
+KEYS = ["age", "city", "rain", "17", "1", "sku", "name", "ok", "user", "Ann"]
+ZONES = [timezone(timedelta(hours=hours)) for hours in (-5.5, 2, 14)]
 
 
 class Conditions(Expressions):
@@ -37,18 +45,21 @@ class Conditions(Expressions):
     @override
     def condition(self, depth: int) -> Term:
         shapes: list[Callable[[int], Term]] = [self._with_operand] * 3
-        shapes += [self._with_parameter, self._with_scalar_subquery, self._between, self._is_null, self._truth]
+        shapes += [self._with_parameter, self._with_scalar_subquery, self._between, self._truth]
+        shapes += [self._is_none, self._is_none]
         shapes += [self._in_list, self._in_list, self._in_subquery, self._in_pairs]
         if self.has(Kind.TEXT):
             shapes += [self._part_of_text]
         if self.has(Kind.LIST):
-            shapes += [self._contains, self._contains, self._equals_container, self._with_json_column]
+            shapes += [self._contains] * 4 + [self._has_key, self._equals_container, self._with_json_column]
+        if self.has(Kind.TIME):
+            shapes += [self._with_other_zone]
         if depth > 0:
             shapes += [self._junction] * 5 + [self._negation] * 3
         return self.chance.choice(shapes)(depth)
 
     def sign(self, kind: Kind) -> str:
-        return self.chance.choice(EQUALITIES if kind is Kind.BOOLEAN else [*EQUALITIES, *ORDERINGS])
+        return self.chance.choice(EQUALITIES if kind in (Kind.BOOLEAN, Kind.UUID) else [*EQUALITIES, *ORDERINGS])
 
     def comparison(self, left: Term, sign: str, right: Term) -> Term:
         def evaluate(row: Row) -> bool | None:
@@ -56,7 +67,7 @@ class Conditions(Expressions):
             are_both_json = left.can_be_field and right.can_be_field
             if None not in values or not are_both_json:
                 return self._compare(values[0], sign, values[1])
-            # Two fields compare as JSON, where null equals null. What a missing field equals differs by database.
+            # In Python and in JSONB, null equals null. The two disagree about a missing field.
             are_stored = all(term.field and not term.is_missing(row) for term in (left, right))
             if not are_stored or sign not in EQUALITIES:
                 raise Undefined
@@ -91,24 +102,31 @@ class Conditions(Expressions):
             if self.chance.random() < 0.3:
                 return combined("{}.is_({})", operator.is_, field, self.constant(Kind.BOOLEAN))
         else:
-            field = self.field(self.kind(list(Kind)))
+            field = self.bare_field(self.kind(list(Kind)))
         return strict("{}", bool, field)
 
-    def _is_null(self, depth: int) -> Term:
-        value = self.value(self.kind(list(Kind)), self.chance.randint(0, depth))
-        method = self.chance.choice(["is_", "is_not"])
+    def _is_none(self, depth: int) -> Term:
+        """A field is None if `dict.get` says so. A whole value is like a JSONB column, whose `null` is not NULL."""
+        kind = self.kind(list(Kind))
+        value = self.bare_field(kind) if self.chance.random() < 0.5 else self.value(kind, depth)
+        template = self.chance.choice(list(TESTS_FOR_NONE))
+        is_whole = value.field is not None and not value.field.path
 
         def evaluate(row: Row) -> bool:
-            is_null = value.evaluate(row) is None
-            is_stored_null = is_null and value.field is not None and not value.is_missing(row)
-            is_first_item = value.field is not None and value.field.path[-1:] == (0,)
-            if is_null and is_first_item and self.source.engine.name != "sqlite":
-                raise Undefined  # the servers take a value that is no list, such as null, for its own first item
-            if is_stored_null and self.is_behind_subquery:
-                raise Undefined
-            return (is_null and not is_stored_null) == (method == "is_")
+            is_none = value.is_missing(row) if is_whole else value.evaluate(row) is None
+            return is_none == TESTS_FOR_NONE[template]
 
-        return Term(f"{value.code}.{method}(None)", evaluate)
+        return Term(template.format(value.code), evaluate)
+
+    def _with_other_zone(self, _depth: int) -> Term:
+        time = self.field(Kind.TIME)
+        low, high = (at.astimezone(self.chance.choice(ZONES)) for at in sorted(self.chance.sample(INSTANTS, 2)))
+        match self.chance.randrange(4):
+            case 0:
+                return strict(f"{{}}.between({low!r}, {high!r})", lambda found: low <= found <= high, time)
+            case 1:
+                return self._membership(time, repr([low, high]), [low, high])
+        return self.comparison(time, self.sign(Kind.TIME), self._constant_or_parameter(high))
 
     def _with_operand(self, depth: int) -> Term:
         kind = self.kind()
@@ -125,6 +143,8 @@ class Conditions(Expressions):
                 parameter = self.parameter(self.chance.choice(CONSTANTS[kind]))
         left, right = self._shuffled(self.field(kind), parameter)
         if left is parameter and left.code.startswith("bindparam") and "," not in left.code:
+            if kind in CONVERSIONS:  # on the left, the parameter gets no type, also beside an ordinary column
+                return self.comparison(right, self.sign(kind), left)
             self.traits.add(Trait.LATE_PARAMETER_FIRST)
         return self.comparison(left, self.sign(kind), right)
 
@@ -139,7 +159,8 @@ class Conditions(Expressions):
         if kind is Kind.NUMBER and self.chance.random() < 0.4:
             subquery = constant(fmean(values), f"select(func.avg({field.code})).scalar_subquery()")
         elif kind in (Kind.NUMBER, Kind.LONG, Kind.TIME) and self.chance.random() < 0.4:
-            self.traits.add(Trait.MIN_OR_MAX)
+            if field.can_be_field:
+                self.traits.add(Trait.MIN_OR_MAX)
             subquery = choosing(constant(max(values), f"select(func.max({field.code})).scalar_subquery()"), field)
         else:
             row = self.chance.choice(rows)
@@ -189,10 +210,12 @@ class Conditions(Expressions):
         kind = self.kind()
         items = self.chance.choices(CONSTANTS[kind], k=self.chance.choice([0, 1, 2, 2, 3, 3]))
         match self.chance.randrange(6):
+            case 0 | 1 if kind in CONVERSIONS:
+                pass  # as for an ordinary column, all items must have its type
             case 0:
                 items.insert(self.chance.randint(0, len(items)), None)
             case 1 if items:  # no stored text looks like this number, and no stored number like this text
-                items.insert(self.chance.randint(0, len(items)), 5 if kind in (Kind.TEXT, Kind.TIME) else "Cy")
+                items.insert(self.chance.randint(0, len(items)), 5 if kind is Kind.TEXT else "Cy")
             case 2:
                 return self._membership(self.field(kind), self.parameter(items, ", expanding=True").code, items)
             case 3 if depth > 0:
@@ -217,7 +240,8 @@ class Conditions(Expressions):
             return self._in_list(depth)
         if kind is Kind.BOOLEAN:
             self.traits.add(Trait.BOOLEAN_AMONG_FIELDS)
-        return self._membership(self.column(kind), f"select({field.code}).where({_among(rows)})", items)
+        not_null = f", {field.code}.is_not(None)" if field.is_conversion else ""
+        return self._membership(self.column(kind), f"select({field.code}).where({_among(rows)}{not_null})", items)
 
     def _in_fields(self, json: Term, field: Term) -> Term:
         rows = [row for row in self.chance.sample(self.source.rows, 4) if field.evaluate(row) is not None]
@@ -252,17 +276,45 @@ class Conditions(Expressions):
         part = self._constant_or_parameter(self.chance.choice(PARTS_OF_TEXTS))
         return strict(f"{{}}.{method}({{}})", TEXT_TESTS[method], self.field(Kind.TEXT), part)
 
+    def _container(self) -> Term:
+        """Return a list, an object or the whole document."""
+        if self.chance.random() < 0.25:
+            return self.term_of(Field((), Kind.OBJECT, [row.document for row in self.source.rows]))
+        return self.field(self.kind([Kind.LIST, Kind.OBJECT]))
+
     def _contains(self, _depth: int) -> Term:
-        container = self.field(self.kind([Kind.LIST, Kind.OBJECT]))
+        container = self._container()
         assert container.field
-        example = self.chance.choice([value for value in container.field.values if value])
-        keys_or_items = self.chance.sample(list(example), self.chance.randint(1, len(example)))
-        wanted: Any
-        if isinstance(example, dict):
-            wanted = {key: example[key] for key in keys_or_items}
-        else:
-            wanted = keys_or_items if self.chance.random() < 0.3 else keys_or_items[0]
-        return strict("{}.contains({})", _contains, container, self._constant_or_parameter(wanted))
+        wanted = random_part(self.chance, self.chance.choice(container.field.values))
+        has_one_item = isinstance(wanted, list) and len(wanted) == 1
+        if has_one_item and not isinstance(wanted[0], list) and self.chance.random() < 0.6:
+            [wanted] = wanted
+        elif self.source.engine.name != "mysql" and self.chance.random() < 0.25:
+            wanted = self.chance.choice(OTHER_SHAPES)
+            container = self.chance.choice([container, container, self.field(Kind.TEXT)])
+
+        def evaluate(row: Row) -> bool | None:
+            if container.is_missing(row):
+                return None
+            value = container.evaluate(row)
+            if value is None and not isinstance(wanted, list | dict):
+                raise Undefined  # False for JSONB, and NULL for the `contains` of a text column
+            if self.source.engine.name == "mysql" and _has_null_for_list(value, wanted):
+                raise Undefined  # the operand lacks the shape of this row
+            lacks_brackets = isinstance(value, list) and not isinstance(wanted, list)
+            return jsonb.contains(value, [wanted] if lacks_brackets else wanted)
+
+        return Term(f"{container.code}.contains({self._constant_or_parameter(wanted).code})", evaluate)
+
+    def _has_key(self, _depth: int) -> Term:
+        container, key = self._container(), self.chance.choice(KEYS)
+
+        def evaluate(row: Row) -> bool:
+            if container.is_missing(row):
+                raise Undefined  # NULL for JSONB, and False for Python's `key in document.get(name, {})`
+            return jsonb.has_key(container.evaluate(row), key)
+
+        return Term(f"{container.code}.has_key({key!r})", evaluate)
 
     def _equals_container(self, _depth: int) -> Term:
         container = self.field(self.kind([Kind.LIST, Kind.OBJECT]))
@@ -289,12 +341,10 @@ class Conditions(Expressions):
         return self._in_either_order(field, self.chance.choice(EQUALITIES), detail)
 
 
-def _contains(container: list[Any] | dict[str, Any], wanted: Any) -> bool:
-    if isinstance(container, dict):
-        return bool(wanted.items() <= container.items())
-    if isinstance(wanted, list):
-        return all(item in container for item in wanted)
-    return wanted in container
+def _has_null_for_list(value: Any, wanted: Any) -> bool:
+    if not isinstance(value, dict):
+        return False
+    return any(part is None and isinstance(value.get(key), list) for key, part in wanted.items())
 
 
 def _have_one_kind(value: Any, item: Any) -> bool:

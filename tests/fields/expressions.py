@@ -10,33 +10,49 @@ from tests.fields.documents import (
     BOOLEANS,
     COLUMNS,
     DIVISORS,
+    INSTANTS,
     INTEGERS,
     LONGS,
     NAMES,
     NUMBERS,
-    TIMES,
+    UUIDS,
     Field,
     Kind,
 )
 from tests.fields.queries import Trait
 from tests.fields.sources import Source
-from tests.fields.terms import Term, Undefined, choosing, combined, constant, of_field, strict
+from tests.fields.terms import Term, Undefined, choosing, combined, constant, converted, of_field, strict
 
 CONSTANTS: dict[Kind, Sequence[Any]] = {
     Kind.NUMBER: NUMBERS,
     Kind.LONG: LONGS,
     Kind.TEXT: [*NAMES, "[1]", "null", '"Ann"'],
-    Kind.TIME: TIMES,
+    Kind.TIME: INSTANTS,
+    Kind.UUID: UUIDS,
     Kind.BOOLEAN: BOOLEANS,
 }
 SCALARS = tuple(CONSTANTS)
-SQL_TYPES = {Kind.NUMBER: "Double", Kind.LONG: "BigInteger", Kind.BOOLEAN: "Boolean"}
+SORTABLE = tuple(kind for kind in SCALARS if kind is not Kind.UUID)
+"""MariaDB's own type sorts UUIDs by their last digits."""
+SQL_TYPES = {
+    Kind.NUMBER: "Double",
+    Kind.LONG: "BigInteger",
+    Kind.BOOLEAN: "Boolean",
+    Kind.TEXT: "String",
+    Kind.TIME: "DateTime(timezone=True)",
+    Kind.UUID: "Uuid",
+}
 ARITHMETIC = {"+": operator.add, "-": operator.sub, "*": operator.mul}
 DIVISIONS = {"/": operator.truediv, "//": operator.floordiv, "%": operator.mod}
 
 
 def subscripts(path: Sequence[str | int]) -> str:
     return "".join(f"[{subscript!r}]" for subscript in path)
+
+
+def _coalesced(*arguments: Term) -> Term:
+    term = combined("func.coalesce({}, {})", lambda first, second: second if first is None else first, *arguments)
+    return choosing(term, *arguments)
 
 
 class Expressions(ABC):
@@ -71,9 +87,13 @@ class Expressions(ABC):
     def field_for_subquery(self, field: Field) -> Term:
         """Return a field for a subquery in a condition, which reads the source's table and never `q`."""
         self.has_subquery_of_source = True
-        return of_field(field, "p" + subscripts(field.path))
+        return converted(of_field(field, "p" + subscripts(field.path)))
 
     def field(self, kind: Kind) -> Term:
+        """Return a field. Only a time and a UUID have a conversion."""
+        return converted(self.bare_field(kind))
+
+    def bare_field(self, kind: Kind) -> Term:
         return self.term_of(self.choose_field(kind))
 
     def field_with(self, values: Sequence[Any]) -> Term | None:
@@ -102,7 +122,7 @@ class Expressions(ABC):
         return constant(value, f"bindparam({name!r}{options})")
 
     def typed_parameter(self, kind: Kind) -> Term:
-        return self.parameter(self.chance.choice(CONSTANTS[kind]), f", type_={SQL_TYPES.get(kind, 'String')}")
+        return self.parameter(self.chance.choice(CONSTANTS[kind]), f", type_={SQL_TYPES[kind]}")
 
     def value(self, kind: Kind, depth: int) -> Term:
         """Return an expression that depends on a field. The source must have a field of this kind."""
@@ -115,7 +135,7 @@ class Expressions(ABC):
         elif kind is Kind.LONG:
             shapes += [self._long_sum, self._nullif]
         elif kind is Kind.TEXT:
-            shapes += [self._concatenation, self._lower, self._nullif]
+            shapes += [self._concatenation, self._lower, self._nullif, self._astext]
         return self.chance.choice(shapes)(kind, self.chance.randrange(depth))
 
     def operand(self, kind: Kind, depth: int) -> Term:
@@ -127,6 +147,24 @@ class Expressions(ABC):
                 return self.value(kind, depth)
         return self.constant(kind)
 
+    def typed_number(self, depth: int) -> Term:
+        """Return a number from the operations that keep an int an int, and a float a float."""
+        if depth <= 0:
+            return self.field(Kind.NUMBER)
+        sign = self.chance.choice([*ARITHMETIC, "%", "coalesce"])
+        if sign == "%":
+            divisor = constant(self.chance.choice([2, -4, 0.5, 4.0]))
+            return strict("({} % {})", operator.mod, self.field(Kind.NUMBER), divisor)
+        value = self.typed_number(depth - 1)
+        other = self.field(Kind.NUMBER) if self.chance.random() < 0.4 else self.constant(Kind.NUMBER)
+        if sign == "coalesce":
+            if other.field is None:  # a float would make each result a float, also for an integer column
+                other = constant(self.chance.choice(INTEGERS))
+            return _coalesced(value, other)
+        if sign == "+" and value.is_fields_alone and other.is_fields_alone:
+            sign = "-"
+        return strict(f"({{}} {sign} {{}})", ARITHMETIC[sign], *self._shuffled(value, other))
+
     def are_equal(self, left: Any, right: Any) -> bool:
         are_different_texts = isinstance(left, str) and left != right
         if are_different_texts and left.lower() == right.lower():
@@ -136,23 +174,27 @@ class Expressions(ABC):
     def can_sort(self, value: Any) -> bool:
         """Whether the database must give a value the place that Python gives it. The place of NULL is its own."""
         if isinstance(value, str) and not self.source.sorts_by_code_point:
-            return value in NAMES or value in TIMES
+            return value in NAMES
         return value is not None
 
     def _shuffled(self, *terms: Term) -> list[Term]:
         return self.chance.sample(terms, len(terms))
 
+    def _other_result(self, kind: Kind, depth: int) -> Term:
+        if kind is Kind.TIME and self.source.engine.name == "mysql":
+            return self.column(kind)  # a constant would make the result a text, also for a DATETIME column
+        return self.operand(kind, depth)
+
     def _coalesce(self, kind: Kind, depth: int) -> Term:
-        arguments = [self.value(kind, depth), self.operand(kind, depth)]
+        arguments = [self.value(kind, depth), self._other_result(kind, depth)]
         if self.chance.random() < 0.2:
             arguments = [self.column(kind), arguments[0]]
-        term = combined("func.coalesce({}, {})", lambda first, second: second if first is None else first, *arguments)
-        return choosing(term, *arguments)
+        return _coalesced(*arguments)
 
     def _case(self, kind: Kind, depth: int) -> Term:
         if self.chance.random() < 0.25:
             key_kind = self.kind()
-            results = self._shuffled(self.value(kind, depth), self.operand(kind, 0))
+            results = self._shuffled(self.value(kind, depth), self._other_result(kind, 0))
             field = self.field(key_kind)
             if "[" not in field.code and field.code in (result.code for result in results):
                 self.traits.add(Trait.ONE_OBJECT_TWICE)
@@ -164,7 +206,7 @@ class Expressions(ABC):
                 *results,
             )
             return choosing(term, *results)
-        results = self._shuffled(self.value(kind, depth), self.operand(kind, 0))
+        results = self._shuffled(self.value(kind, depth), self._other_result(kind, 0))
         term = combined(
             "case(({}, {}), else_={})",
             lambda is_met, then, otherwise: then if is_met else otherwise,
@@ -245,6 +287,9 @@ class Expressions(ABC):
     def _concatenation(self, kind: Kind, depth: int) -> Term:
         text = self.column(kind) if self.chance.random() < 0.4 else constant(self.chance.choice([" Lee", "7"]))
         return strict("({} + {})", operator.add, *self._shuffled(self.value(kind, depth), text))
+
+    def _astext(self, kind: Kind, _depth: int) -> Term:
+        return strict("{}.astext", str, self.field(kind))
 
     def _lower(self, kind: Kind, depth: int) -> Term:
         return self._function("lower", str.lower, self.value(kind, depth))

@@ -34,7 +34,21 @@ class Trait(Enum):
 
 @dataclass(frozen=True)
 class Computed:
-    """An expected value that the database has computed. A number can have any numeric type, and a boolean be 1 or 0."""
+    """An expected value that the database has computed.
+
+    A number can have any numeric type, and a boolean be 1 or 0. A time in UTC can lack its zone, as it does in
+    SQLAlchemy's `DateTime` outside PostgreSQL.
+    """
+
+    value: Any
+
+    def __repr__(self) -> str:
+        return repr(self.value)
+
+
+@dataclass(frozen=True)
+class Exact:
+    """An expected number that must have Python's type: 30.0 is not 30."""
 
     value: Any
 

@@ -4,14 +4,15 @@ import json
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
+from uuid import UUID
 
-from tests.fields.documents import COMPLETE_ROWS, LONG
+from tests.fields.documents import COMPLETE_ROWS, LONG, UUIDS, instant
 from tests.fields.queries import Computed, Query, Trait
 from tests.fields.sources import Source
 
 type Document = dict[str, Any]
 
-NOON = datetime(2027, 1, 1, 12, tzinfo=UTC)
+NOON = datetime(2027, 1, 2, 12, tzinfo=UTC)
 
 CONDITIONS: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "p['name'].like('Ann%')": ("name", lambda name: name.startswith("Ann")),
@@ -27,8 +28,16 @@ CONDITIONS: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "p['n'] > i * 4 - i * 4 + 9": ("n", lambda n: n > 9),
     f"p['big'].in_([5, {LONG}])": ("big", lambda big: big in (5, LONG)),
     f"p['big'].between(6, {LONG})": ("big", lambda big: big == LONG),
-    "p['at'] >= date(2027, 1, 2)": ("at", lambda at: at >= "2027-01-02"),
-    "p[('user', 'age')] > 9": ("user", lambda user: user.get("age", 0) > 9),
+    "p['day'] >= datetime.date(2027, 1, 2)": ("day", lambda day: instant(day).date() >= NOON.date()),
+    "p['at'].as_datetime() >= datetime.date(2027, 1, 2)": ("at", lambda at: instant(at).date() >= NOON.date()),
+    f"p['at'].as_datetime() > {NOON!r}": ("at", lambda at: instant(at) > NOON),
+    f"p['owner'] == {UUIDS[0]!r}": ("owner", lambda owner: UUID(owner) == UUIDS[0]),
+    f"p['owner'].as_uuid() == {UUIDS[2]!r}": ("owner", lambda owner: UUID(owner) == UUIDS[2]),
+    "p['owner'].is_not(None)": ("owner", lambda _: True),
+    "p['user'].has_key('age')": ("user", lambda user: "age" in user),
+    "p['name'].astext == 'Ann'": ("name", lambda name: name == "Ann"),
+    "p['lines'].contains([{'sku': 'Ann'}])": ("lines", lambda lines: any(line["sku"] == "Ann" for line in lines)),
+    "p[('user', 'age')] > 9": ("user", lambda user: (user.get("age") or 0) > 9),
     "p.contains({'m': 9})": ("m", lambda m: m == 9),
     "p['tags'].like('%\"rain\"%')": ("tags", lambda tags: "rain" in tags),
     "cast(p['name'], Text) == '\"Ann\"'": ("name", lambda name: name == "Ann"),
@@ -42,7 +51,7 @@ VALUES: dict[str, tuple[Callable[[Document], Any], set[Trait]]] = {
     "i / p['m']": (lambda document: document["i"] / document["m"], set()),
     "p['name'].concat('!')": (lambda document: document["name"] + "!", set()),
     "func.substr(p['at'], 1, 10)": (lambda document: document["at"][:10], {Trait.FUNCTION_OF_ONE_TYPE}),
-    "cast(func.date(p['at']), Text)": (lambda document: document["at"][:10], {Trait.FUNCTION_OF_ONE_TYPE}),
+    "cast(func.date(p['day']), Text)": (lambda document: document["day"], {Trait.FUNCTION_OF_ONE_TYPE}),
     "func.char_length(p['name'])": (lambda document: len(document["name"]), {Trait.FUNCTION_OF_ONE_TYPE}),
     "cast(p['at'], Text)": (lambda document: json.dumps(document["at"]), set()),
     "p['n'] + p['m']": (lambda document: document["n"] + document["m"], {Trait.NO_SINGLE_MEANING}),
@@ -81,13 +90,13 @@ def _values(source: Source) -> list[Query]:
 
 def _without_single_meaning(source: Source) -> list[Query]:
     traits = frozenset({Trait.NO_SINGLE_MEANING})
-    later = _numbers_where(source, "at", lambda at: datetime.fromisoformat(at) > NOON)
-    next_day = _numbers_where(source, "at", lambda at: at >= "2027-01-02")
+    later = _numbers_where(source, "at", lambda at: instant(at) > NOON)
+    next_day = _numbers_where(source, "day", lambda day: instant(day).date() >= NOON.date())
     day = "select(order.day).where(order.id == 1).scalar_subquery()"
-    set_day = "update(orders).values(day=date(2027, 1, 2))"
-    queries = [Query(source, "select(i).where(p['at'] > datetime(2027, 1, 1, 12, tzinfo=UTC))", later, traits=traits)]
+    set_day = "update(orders).values(day=datetime.date(2027, 1, 2))"
+    queries = [Query(source, f"select(i).where(p['at'] > {NOON!r})", later, traits=traits)]
     if not source.name.startswith("view."):
-        for condition in (f"p['at'] >= {day}", "order.id == i, order.day <= p['at']"):
+        for condition in (f"p['day'] >= {day}", "order.id == i, order.day <= p['day']"):
             queries.append(Query(source, f"select(i).where({condition})", next_day, write=set_day, traits=traits))
     return queries
 

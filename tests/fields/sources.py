@@ -8,10 +8,20 @@ from random import Random
 from typing import Any
 
 import sqlalchemy as sa
+from sqlalchemy.dialects.mysql import DATETIME
 from sqlalchemy.dialects.postgresql import JSONB
 
 import qstore
-from tests.fields.documents import FIELDS, WHOLE_VALUES, Field, Row, random_documents, random_orders, random_values
+from tests.fields.documents import (
+    FIELDS,
+    MISSING,
+    WHOLE_VALUES,
+    Field,
+    Row,
+    random_documents,
+    random_orders,
+    random_values,
+)
 
 metadata = sa.MetaData()
 stores = qstore.mount(metadata)
@@ -25,7 +35,8 @@ orders = sa.Table(
     sa.Column("weight", sa.Double),
     sa.Column("reference", sa.BigInteger),
     sa.Column("name", sa.String(50)),
-    sa.Column("due", sa.String(50)),
+    sa.Column("due", sa.DateTime(timezone=True).with_variant(DATETIME(fsp=6), "mysql", "mariadb")),
+    sa.Column("customer", sa.Uuid),
     sa.Column("paid", sa.Boolean),
     sa.Column("details", sa.JSON().with_variant(JSONB(), "postgresql")),  # its type json has no equality
     sa.Column("day", sa.Date),
@@ -65,6 +76,8 @@ class Source:
 @contextmanager
 def filled_sources(engine: sa.Engine, seed: int) -> Iterator[list[Source]]:
     """Create and fill the tables in an empty database."""
+    if engine.name == "postgresql":
+        sa.event.listen(engine, "do_connect", _leave_utc)
     chance = Random(seed)
     order_rows = random_orders(chance)
     rows = random_documents(chance, order_rows)
@@ -101,6 +114,11 @@ def filled_sources(engine: sa.Engine, seed: int) -> Iterator[list[Source]]:
         ]
 
 
+def _leave_utc(dialect: Any, record: Any, arguments: Any, options: dict[str, Any]) -> None:
+    """No answer may depend on the session's time zone."""
+    options["options"] = "-c timezone=Asia/Kolkata"
+
+
 def _store_documents(connection: sa.Connection, rows: list[Row]) -> None:
     stores.localqueue(connection).send_many(row.document for row in rows)
     stores.transport(connection).publish_many(("all", qstore.Event(kind="noted", **row.document)) for row in rows)
@@ -111,7 +129,9 @@ def _store_documents(connection: sa.Connection, rows: list[Row]) -> None:
 
 def _entries(rows: list[Row]) -> dict[str, bytes]:
     """Unlike the queues, `json.dumps` writes blanks, and escapes the letters beyond ASCII."""
-    return {str(row.number): json.dumps(row.document).encode() for row in rows}
+    return {
+        str(row.number): b"{broken" if row.document is MISSING else json.dumps(row.document).encode() for row in rows
+    }
 
 
 def _database_of(connection: sa.Connection) -> str:

@@ -11,10 +11,10 @@ from typing import Any
 
 from tests.fields.conditions import Conditions
 from tests.fields.documents import COLUMNS, INTEGERS, ROW_COUNT, Kind, Row
-from tests.fields.expressions import CONSTANTS, SCALARS
-from tests.fields.queries import Computed, Query, Trait
+from tests.fields.expressions import CONSTANTS, SCALARS, SORTABLE
+from tests.fields.queries import Computed, Exact, Query, Trait
 from tests.fields.sources import Source
-from tests.fields.terms import Term, constant, strict
+from tests.fields.terms import CONVERSIONS, Term, constant, strict
 
 MARK = 77
 """The value that an UPDATE writes into the rows that it finds."""
@@ -43,6 +43,8 @@ def random_queries(sources: Sequence[Source], seed: int, count: int) -> list[Que
 def _random_statement(chance: Random, source: Source) -> list[Query]:
     reads = [Statement.filtered, Statement.selected, Statement.selected, Statement.sorted, Statement.sorted]
     reads += [Statement.grouped, Statement.aggregated, Statement.windowed, Statement.joined]
+    if any(field.kind is Kind.NUMBER for field in source.fields):
+        reads.append(Statement.computed)
     if chance.random() < 0.25:
         return chance.choice(reads)(Statement(chance, source, is_behind_subquery=True))
     shapes = [*reads, *[Statement.filtered] * 4, Statement.in_lambda, Statement.with_computed_column]
@@ -111,9 +113,21 @@ class Statement:
         answer = [(row.number, _expected(value, row)) for row in rows]
         return [self._query(f"select({self._i}, {value.code}){self._where(rows, value)}", answer)]
 
+    def computed(self) -> list[Query]:
+        """Select a computed number and its sum. On PostgreSQL, they must have Python's types."""
+        number = self._terms.typed_number(self._depth)
+        expected = Exact if self._source.database == "postgresql" else Computed
+        rows = self._chance.sample(self._source.rows, 3)
+        each = [(row.number, expected(number.evaluate(row))) for row in self._source.rows]
+        total = expected(_aggregated("func.sum({})", number, rows))
+        return [
+            self._query(f"select({self._i}, {number.code})", each),
+            self._query(f"select(func.sum({number.code})){self._where(rows)}", [(total,)]),
+        ]
+
     def sorted(self) -> list[Query]:
         shape = self._chance.choice(["direct", "direct", "label", "subquery", "union"])
-        kind = self._terms.kind()
+        kind = self._terms.kind(SORTABLE)
         value = self._terms.value(kind, self._depth - 1) if shape == "direct" else self._selected_value(kind, less=1)
         self._note_sorting_by(value)
         rows = self._sortable_rows(value)
@@ -163,16 +177,23 @@ class Statement:
         if is_numeric and any(results.values()) and self._chance.random() < 0.4:
             code += f".having({aggregate} > 2)"
             results = {value: result for value, result in results.items() if result is not None and result > 2}
-        return [self._query(code, [(_expected_key(key, value), Computed(result)) for value, result in results.items()])]
+        return [
+            self._query(
+                code, [(_expected_key(key, value), _computed(argument, result)) for value, result in results.items()]
+            )
+        ]
 
     def aggregated(self) -> list[Query]:
         template, argument, rows = self._aggregate(self._source.rows)
         code = f"select({template.format(argument.code)}){self._where(rows, argument)}"
-        return [self._query(code, [(Computed(_aggregated(template, argument, rows)),)])]
+        return [self._query(code, [(_computed(argument, _aggregated(template, argument, rows)),)])]
 
     def windowed(self) -> list[Query]:
         kind = self._terms.kind()
-        shape = self._chance.choice(["rank", "partition", "lag", *["sum"] * (kind is Kind.NUMBER)])
+        shapes = ["partition", *["rank"] * (kind in SORTABLE), *["sum"] * (kind is Kind.NUMBER)]
+        if kind not in CONVERSIONS:  # `lag` has no type, so it returns the stored form, also of an ordinary column
+            shapes.append("lag")
+        shape = self._chance.choice(shapes)
         value = self._terms.value(kind, self._depth - 1)
         rows = self._sortable_rows(value) if shape == "rank" else self._groupable_rows(value)
         values = [value.evaluate(row) for row in rows]
@@ -242,7 +263,7 @@ class Statement:
         """Write a field into a column of its own kind, or into the JSON column."""
         kind = self._terms.kind(list(Kind))
         if kind not in SCALARS or self._chance.random() < 0.3:
-            value, column = self._terms.field(kind), "details"
+            value, column = self._terms.bare_field(kind), "details"
         else:
             value = self._terms.value(kind, min(self._depth - 1, 1))
             is_integer = value.field is not None and value.field.values is INTEGERS
@@ -281,7 +302,7 @@ class Statement:
         templates = ["func.count({})", "func.count(distinct({}))"]
         if kind in (Kind.NUMBER, Kind.BOOLEAN):
             templates += ["func.sum({})", "func.avg({})"] * 2
-        if kind is not Kind.BOOLEAN:
+        if kind not in (Kind.BOOLEAN, Kind.UUID):
             templates += ["func.min({})", "func.max({})"]
         template = self._chance.choice(templates)
         depth = 0 if kind is Kind.BOOLEAN else self._depth - 1  # PostgreSQL has no sum of its own booleans
@@ -352,12 +373,17 @@ def _uses_orders(term: Term) -> bool:
 
 def _expected(term: Term, row: Row) -> Any:
     value = term.evaluate(row)
-    return value if term.field else Computed(value)
+    return value if term.field else _computed(term, value)
+
+
+def _computed(term: Term, value: Any) -> Any:
+    """A conversion has an exact type, and so do its minimum, its maximum and its count."""
+    return value if term.is_conversion else Computed(value)
 
 
 def _expected_key(term: Term, value: Any) -> Any:
     """A group with 17 and 17.0 can show either number."""
-    return value if term.field and term.field.kind is not Kind.NUMBER else Computed(value)
+    return value if term.field and term.field.kind is not Kind.NUMBER else _computed(term, value)
 
 
 def _groups(key: Term, rows: list[Row]) -> dict[Any, list[Row]]:

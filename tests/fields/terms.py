@@ -1,10 +1,17 @@
 """An expression in two forms: as code for SQLAlchemy, and as a function that computes its value in Python."""
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
+from uuid import UUID
 
-from tests.fields.documents import MISSING, Field, Row
+from tests.fields.documents import MISSING, Field, Kind, Row, instant
+
+CONVERSIONS: dict[Kind, tuple[str, Callable[[str], Any]]] = {
+    Kind.TIME: ("as_datetime()", instant),
+    Kind.UUID: ("as_uuid()", UUID),
+}
+"""For each kind that JSON has as a text, the method that converts a field, and the function that Python uses."""
 
 
 class Undefined(Exception):
@@ -24,6 +31,7 @@ class Term:
     """Whether each possible result is such a field, so that nothing tells the term's type."""
     is_untyped_function: bool = False
     """Whether the result can come from a function of fields alone to which SQLAlchemy gives no type."""
+    is_conversion: bool = False
 
     def is_missing(self, row: Row) -> bool:
         return self.field is not None and self.field.read(row.document) is MISSING
@@ -46,6 +54,15 @@ def of_field(field: Field, code: str) -> Term:
         return None if value is MISSING else value
 
     return Term(code, evaluate, field, can_be_field=True, is_fields_alone=True)
+
+
+def converted(term: Term) -> Term:
+    """Convert a field if its kind needs that."""
+    assert term.field
+    if term.field.kind not in CONVERSIONS:
+        return term
+    method, function = CONVERSIONS[term.field.kind]
+    return replace(strict(f"{{}}.{method}", function, term), is_conversion=True)
 
 
 def combined(template: str, function: Callable[..., Any], *operands: Term) -> Term:

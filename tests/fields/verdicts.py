@@ -1,18 +1,21 @@
 """Runs a query, and judges the result: right, refused, an error, or silently wrong."""
 
+import datetime as dt
 import math
 import re
 import sqlite3
 from dataclasses import dataclass
-from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import StrEnum, auto
 from typing import Any
+from uuid import UUID
 
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
-from tests.fields.queries import Computed, Query, Trait
+from qstore import InvalidInput
+from tests.fields.nesting import nesting
+from tests.fields.queries import Computed, Exact, Query, Trait
 from tests.fields.sources import marks, orders
 
 _ANYWHERE = {Trait.NO_SINGLE_MEANING, Trait.COMPUTED_COLUMN_AS_OPERAND, Trait.ONE_OBJECT_TWICE}
@@ -27,7 +30,7 @@ MAY_BE_REFUSED = {
 }
 """Each other refusal fails the test. Otherwise, refusing all queries would pass it."""
 
-_ADVICE = re.compile(r"\bas_(string|integer|float|numeric|boolean)\b|\bISO\b|\bisoformat\b")
+_ADVICE = re.compile(r"\bas_(string|integer|float|numeric|boolean|uuid|datetime)\b")
 _ERRORS_OF_POSTGRESQL = {
     Trait.FUNCTION_OF_ONE_TYPE: r"function \w+\([^)]*jsonb[^)]*\) does not exist",
     Trait.SELECTS_UNTYPED_FUNCTION: r"operator does not exist: .*jsonb",  # for the column of a subquery
@@ -42,13 +45,14 @@ if sa.__version__.startswith("2.0."):
     for _limits in _LIMITS.values():
         _limits["(builtins.AssertionError)"] = r"\btuple_\("  # for a list of tuples that stands in a query twice
 _NAMES = {**vars(sa), "marks": marks, "orders": orders, "order": orders.c}
-_NAMES |= {"Decimal": Decimal, "UTC": UTC, "date": date, "datetime": datetime}
+_NAMES |= {"Decimal": Decimal, "UUID": UUID, "datetime": dt}
 
 
 class Verdict(StrEnum):
     RIGHT = auto()
     REFUSED = auto()
     """qstore has raised an error that advises a conversion."""
+    DATABASE_ERROR = auto()
     ERROR = auto()
     WRONG = auto()
 
@@ -64,12 +68,16 @@ class Outcome:
         match self.verdict:
             case Verdict.REFUSED:
                 return not self.query.traits.isdisjoint(MAY_BE_REFUSED[self.query.source.database])
-            case Verdict.ERROR if self._has_met_limit:
+            case Verdict.DATABASE_ERROR | Verdict.ERROR if self._has_met_limit:
                 return True
-            case Verdict.ERROR:
+            case Verdict.DATABASE_ERROR:
                 patterns = [pattern for trait, pattern in _ERRORS_OF_POSTGRESQL.items() if trait in self.query.traits]
                 return any(re.search(pattern, self.detail) for pattern in patterns)
         return self.verdict is Verdict.RIGHT
+
+    @property
+    def is_error_of_deep_query(self) -> bool:
+        return self.verdict is Verdict.DATABASE_ERROR and nesting(str(self.query)) >= 3
 
     @property
     def _has_met_limit(self) -> bool:
@@ -83,12 +91,19 @@ class Outcome:
 def judge(query: Query) -> Outcome:
     try:
         rows = _run(query)
+    except DBAPIError as error:
+        return Outcome(query, Verdict.DATABASE_ERROR, _summary(error))
     except Exception as error:  # noqa: BLE001  each error has a verdict
-        is_refusal = not isinstance(error, DBAPIError) and _ADVICE.search(str(error).partition("[SQL:")[0])
-        first_line = str(error).partition("\n")[0]
-        return Outcome(query, Verdict.REFUSED if is_refusal else Verdict.ERROR, f"{type(error).__name__}: {first_line}")
+        cause = getattr(error, "orig", error)  # SQLAlchemy wraps an error about a parameter
+        is_refusal = isinstance(cause, InvalidInput) and _ADVICE.search(str(cause))
+        return Outcome(query, Verdict.REFUSED if is_refusal else Verdict.ERROR, _summary(error))
     difference = _difference(rows, query)
     return Outcome(query, Verdict.WRONG, difference) if difference else Outcome(query, Verdict.RIGHT)
+
+
+def _summary(error: Exception) -> str:
+    first_line = str(error).partition("\n")[0]
+    return f"{type(error).__name__}: {first_line}"
 
 
 def _run(query: Query) -> list[tuple[Any, ...]]:
@@ -130,6 +145,10 @@ def _is_same(found: Any, expected: Any) -> bool:
                 return False
             # MySQL divides integers to four places.
             return bool(found == value) if value.is_integer() else math.isclose(found, value, abs_tol=1e-4)
+        case Computed(dt.datetime() as time):
+            return found in (time, time.replace(tzinfo=None))
+        case Exact(value):
+            return type(found) is type(value) and found == value
         case Computed(value):
             return _is_same(found, value)
         case float():  # JSON does not tell 17.0 from 17
