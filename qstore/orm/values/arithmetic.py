@@ -43,7 +43,7 @@ class Number(TypeDecorator[Any]):
 
     @override
     def result_processor(self, dialect: Dialect, coltype: Any) -> Callable[[Any], Any]:
-        return _plain
+        return _by_scale if dialect.name == "postgresql" else _plain
 
 
 def _checked(value: object) -> int | float | None:
@@ -62,6 +62,13 @@ def _plain(value: object) -> object:
     if not isinstance(value, Decimal):
         return value
     return int(value) if value == value.to_integral_value() else float(value)
+
+
+def _by_scale(value: object) -> object:
+    """PostgreSQL keeps the digits after the point through arithmetic, so they tell a float from an int."""
+    if isinstance(value, Decimal) and not value.same_quantum(value.to_integral_value()):
+        return float(value)
+    return _plain(value)
 
 
 def as_number(expression: Sql) -> Sql:

@@ -14,7 +14,9 @@ from qstore.orm.values.places import Place
 from qstore.orm.values.refusals import refuse, refuse_parameter, refuse_sorting
 
 _key = define(JSON(), "nullif(<0>, 'null')")
-_number = define(NullType(), "coalesce(<0>, CAST(<1> AS integer))")
+_USUAL = "substring(<0> FROM '^(?:-?(?:[1-9][0-9]{0,29}|0)(?:[.][0-9]{1,30})?|true|false)$')"
+_number = define(NullType(), f"coalesce(CAST(replace(replace({_USUAL}, 'true', '1'), 'false', '0') AS numeric), <1>)")
+"""Arguments: a value's text, and `as_number`. Only the text keeps 10.0 from becoming 10, and so a float a float."""
 _boolean = define(
     NullType(), "CASE <0> WHEN 'true' THEN true WHEN 'false' THEN false WHEN '1' THEN true WHEN '0' THEN false END"
 )
@@ -54,7 +56,7 @@ class Postgresql(Database):
             case Form.TEXT:
                 return conversions.as_text(json)
             case Form.NUMBER:
-                return _number(conversions.as_number(json), conversions.as_boolean(json))
+                return _number(conversions.field_as_written(json).text, conversions.as_number(json))
             case Form.BOOLEAN:
                 return _boolean(conversions.as_text(json))
             case Form.TRUTH:
