@@ -18,10 +18,22 @@ _CHARACTERS_IN_HEX = (
 _ON_POSTGRESQL = f"""octet_length(encode(<0>, 'escape')) = length(<0>)
     OR encode(<0>, 'hex') ~ '^(?:{"|".join(_CHARACTERS_IN_HEX)})*$'"""
 
-# GLOB reads a stray byte as U+0080 to U+00BF, or as U+FFFD. So the valid forms of these characters are replaced first.
-_ON_SQLITE = """instr(CAST(<0> AS BLOB), x'00') = 0
-    AND replace(replace(CAST(<0> AS TEXT), char(65533), ''), CAST(x'c2' AS TEXT), CAST(x'c3' AS TEXT))
-        NOT GLOB '*[' || char(128, 45, 191, 65533) || ']*'"""
+
+def _without_lookalikes(text: str) -> str:
+    """GLOB reads a stray byte as U+0080 to U+00BF, or as U+FFFD. So these characters must be replaced first."""
+    return f"replace(replace({text}, char(65533), ''), CAST(x'c2' AS TEXT), CAST(x'c3' AS TEXT))"
+
+
+_STRAY_BYTE = "'*[' || char(128, 45, 191, 65533) || ']*'"
+_ON_SQLITE = f"""instr(CAST(<0> AS BLOB), x'00') = 0
+    AND {_without_lookalikes("CAST(<0> AS TEXT)")}
+        NOT GLOB {_STRAY_BYTE}"""
+
+
+def has_stray_bytes(text: str) -> str:
+    """Return SQLite's condition for a text that is not UTF-8."""
+    return f"{_without_lookalikes(text)} GLOB {_STRAY_BYTE}"
+
 
 # MariaDB also converts surrogates, which the driver cannot decode. Only MariaDB runs the comment.
 _SURROGATE = b"\xed[\xa0-\xbf]"

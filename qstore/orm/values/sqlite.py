@@ -12,7 +12,7 @@ from sqlalchemy.sql import operators
 from sqlalchemy.types import NullType
 
 from qstore.errors import UndecodablePayload
-from qstore.orm import conversions
+from qstore.orm import conversions, utf8
 from qstore.orm.functions import Function, Sql, define
 from qstore.orm.paths import is_field
 from qstore.orm.values.database import Database
@@ -148,8 +148,9 @@ class Sqlite(Database):
 
     @override
     def fetched(self, value: str) -> str:
-        """The driver fails on a text that is not UTF-8. The result still sorts by value, for ORDER BY with a label."""
-        return f"CASE typeof({value}) WHEN 'text' THEN CAST('''' || {value} AS BLOB) ELSE {value} END"
+        """The driver fails on a text that is not UTF-8, such as half a surrogate pair. So that text becomes bytes."""
+        is_broken = f"typeof({value}) = 'text' AND {utf8.has_stray_bytes(value)}"
+        return f"CASE WHEN {is_broken} THEN CAST('''' || {value} AS BLOB) ELSE {value} END"
 
 
 def _from_native(native: Sql, place: Place) -> Sql:
