@@ -29,6 +29,10 @@ ARITHMETIC = {operators.add, operators.sub, operators.mul, operators.truediv, op
 EQUALITY = (operators.eq, operators.ne)
 IN = (operators.in_op, operators.not_in_op)
 ORDERING = (operators.lt, operators.le, operators.gt, operators.ge, operators.between_op, operators.not_between_op)
+TO_JSON = ("->", "#>", "#-", "||", "-")
+"""JSON's own operators that return JSON."""
+FROM_JSON = ("->>", "#>>", "?", "?|", "?&", "@>", "<@", "@?", "@@")
+"""JSON's own operators that return a plain value."""
 
 _SORTING_FUNCTIONS = ("min", "max", "least", "greatest")
 _SUBTOTALS = ("rollup", "cube", "grouping_sets", "grouping")
@@ -131,7 +135,7 @@ def _for_cast(target: Any) -> Form:
 def _beside_operator(path: _Path) -> Place:
     op = path.parent.operator
     if isinstance(op, operators.custom_op):
-        return Place(Form.SQLALCHEMY_JSON)
+        return Place(Form.SQLALCHEMY_JSON if op.opstring in (*TO_JSON, *FROM_JSON) else Form.ARGUMENT)
     parts = list(path.parent.get_children())
     if operators.is_comparison(op):
         left = path.parent.left
