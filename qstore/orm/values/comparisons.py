@@ -12,8 +12,9 @@ from sqlalchemy.types import NullType
 from qstore.compat.sqlalchemy.ancestors import unwrapped
 from qstore.orm import conversions
 from qstore.orm.functions import Sql, define
+from qstore.orm.surroundings import origins
 from qstore.orm.values.arithmetic import Number, as_number
-from qstore.orm.values.forms import Bare, Form, InForm, JsonComparison, as_json, form_of, stored_json
+from qstore.orm.values.forms import Bare, BareDocument, Form, InForm, JsonComparison, as_json, form_of, stored_json
 from qstore.orm.values.parameters import JsonText, is_long, is_untyped_parameter, with_type
 from qstore.orm.values.places import EQUALITY, ORDERING
 from qstore.orm.values.refusals import refuse
@@ -84,7 +85,7 @@ def _as_column(other: Any) -> Sql:
 def compared(field: Sql, op: Operator, other: Any) -> Sql:
     """Apply an operator such as `==` or `<` to a field and to the result of `operand`."""
     if other is None:
-        return op(InForm(field, Form.PRESENCE), None)
+        return op(_nullable(field), None)
     if isinstance(other, sa.ClauseElement) and not is_untyped_parameter(other):
         return _with_sql(field, op, other)
     if isinstance(other, (list, dict)) and op in ORDERING:
@@ -92,6 +93,14 @@ def compared(field: Sql, op: Operator, other: Any) -> Sql:
     if isinstance(other, (list, dict, sa.BindParameter)):
         return _with_json(field, op, json_operand(other, JsonText()), keeps_null=False)
     return _with_values(field, op, [other], other)
+
+
+def _nullable(field: Sql) -> Sql:
+    """Return SQL that is NULL for a field that is `null` or missing. A whole document is NULL only if it is broken."""
+    if not all(isinstance(origin, BareDocument) for origin in origins(field)):
+        return InForm(field, Form.PRESENCE)
+    json = stored_json(field)
+    return InForm(field, Form.VALUE) if json is None else json
 
 
 def _with_values(field: Sql, op: Operator, values: Sequence[Any], *arguments: Any, **options: Any) -> Sql:

@@ -48,7 +48,7 @@ class Form(Enum):
     MEMBER = auto()
     """To compare with another field. `null` equals `null`, and differs from each value."""
     PRESENCE = auto()
-    """NULL only for a missing field."""
+    """For a test for NULL."""
     ORDER = auto()
     """An item of ORDER BY."""
 

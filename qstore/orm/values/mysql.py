@@ -102,7 +102,7 @@ class Mysql(Database):
                 return _truth(json)
             case Form.MEMBER:
                 return _member(_key(json) if place.is_choice else json)
-            case form if form in (*JSON_FORMS, Form.VALUE, Form.PRESENCE) and not place.is_choice:
+            case form if form in (*JSON_FORMS, Form.VALUE) and not place.is_choice:
                 return json
         return json if isinstance(json, _key) else _key(json)  # type: ignore[arg-type]  # `define` returns a class
 

@@ -33,7 +33,7 @@ _NEVER_NULL = {
     Form.MEMBER: define(NullType(), f"coalesce(<0>, to_jsonb({_NO_TEXT}))"),
 }
 
-_WITH_NULL = (*JSON_FORMS, Form.VALUE, Form.MEMBER, Form.PRESENCE)
+_WITH_NULL = (*JSON_FORMS, Form.VALUE, Form.MEMBER)
 
 
 class Postgresql(Database):

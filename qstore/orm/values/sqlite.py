@@ -51,8 +51,8 @@ _value_of_document = _define(
     WHEN 'integer' THEN CASE typeof({_ITEM}) WHEN 'integer' THEN {_ITEM} ELSE {_WHOLE} END
     WHEN 'text' THEN CASE instr(<2>, '\\u0000') WHEN 0 THEN {_ITEM} ELSE {_WHOLE} END END"""
 )
-_native_of_json = _define("json_extract(<0>, <1>)")
-_type_of_json = _define(_TYPE)
+_NATIVE = "json_extract(<0>, <1>)"
+_native_of_json = _define(_NATIVE)
 _number_of_json = _define(
     f"""CASE {_TYPE} WHEN 'integer' THEN {_ITEM} WHEN 'real' THEN {_ITEM} WHEN 'true' THEN 1 WHEN 'false' THEN 0
     WHEN 'text' THEN {_number_in(_ITEM)} END"""
@@ -101,8 +101,6 @@ class Sqlite(Database):
                 has_bits = place.form is Form.JSON and is_field(json)
                 result = _with_booleans(*field) if has_bits else json
                 return _without_null(result) if place.is_choice else result
-            case Form.PRESENCE:
-                return _type_of_json(*field)
             case Form.NUMBER:
                 return _number_of_json(*field)
             case Form.TEXT if not place.sorters:
