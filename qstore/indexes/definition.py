@@ -7,6 +7,7 @@ from typing import Any, Literal, NamedTuple, Never, NotRequired, TypedDict
 from pydantic import ConfigDict, TypeAdapter, ValidationError, with_config
 from sqlalchemy import JSON, Column, Dialect, Index, Table
 from sqlalchemy.schema import conv
+from sqlalchemy.sql.visitors import iterate
 
 from qstore.errors import BackendUnsupported, InvalidInput, short_repr
 from qstore.formats import LOCALKV, LOCALQUEUE, TRANSPORT
@@ -16,6 +17,7 @@ from qstore.localkv.models import KvEntryV2
 from qstore.localqueue.models import QueueMessage
 from qstore.orm.fields import ConvertedField, convert, converted_field, why_unindexable
 from qstore.orm.functions import Sql
+from qstore.orm.instants import FieldAsTime
 from qstore.transport.models import TransportMessage
 
 LONGEST_NAME = 63
@@ -42,7 +44,7 @@ class Field(TypedDict):
 
     field: list[str | int | list[str | int]]
     """An item for each pair of brackets."""
-    conversion: Literal["as_boolean", "as_float", "as_integer", "as_numeric", "as_string"]
+    conversion: Literal["as_boolean", "as_float", "as_integer", "as_numeric", "as_string", "as_uuid"]
     arguments: NotRequired[list[int]]
 
 
@@ -164,6 +166,14 @@ def refuse_harmful(index: Index, table: Table) -> None:
         expression_type = getattr(expression, "type", None)
         if isinstance(getattr(expression_type, "impl", expression_type), JSON):
             refuse(index, table, 'expected a conversion of each field, as in payload["order_id"].as_integer()')
+    if any(isinstance(part, FieldAsTime) for part in _parts_of(index)):
+        refuse(
+            index, table, "expected no as_datetime(), which can have no index. Store an epoch number, and index that"
+        )
+
+
+def _parts_of(index: Index) -> list[object]:
+    return [part for expression in index.expressions if not isinstance(expression, str) for part in iterate(expression)]
 
 
 def refuse(index: Index, table: Table, reason: str) -> Never:

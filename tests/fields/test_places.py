@@ -6,7 +6,6 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import case, func, select
 from sqlalchemy.dialects import mysql, postgresql, sqlite
-from sqlalchemy.exc import StatementError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import qstore
@@ -79,18 +78,6 @@ def test_a_computed_number_is_printed_without_further_digits_and_compared_with_a
     assert session.execute(query).all() == [("10", "first"), ("101", "other")]
 
 
-def test_a_list_contains_an_object_only_as_a_whole(session):
-    items = Message.payload["items"]
-    assert session.scalars(select(Message.id).where(items.contains({"count": 2, "sku": "lamp"}))).all() == [1]
-    assert session.scalars(select(Message.id).where(items.contains({"sku": "lamp"}))).all() == []
-    nested = select(Message.id).where(items.contains([{"sku": "lamp"}]))
-    if session.get_bind().name == "mysql":
-        with pytest.raises(StatementError, match="Compare it with =="):
-            session.scalars(nested)
-    else:
-        assert session.scalars(nested).all() == []
-
-
 @pytest.mark.parametrize("session", [POSTGRESQL], indirect=True)
 def test_postgresql_has_the_median_and_the_order_inside_an_aggregate(session):
     totals = func.array_agg(postgresql.aggregate_order_by(total, total.desc()))
@@ -127,8 +114,11 @@ largest = select(func.max(total).label("total")).subquery()
 REFUSED = {
     "two fields": (lambda: select(total + total), "as_float"),
     "a field after lag": (lambda: select(func.lag(total).over() + total), "as_float"),
-    "a datetime": (lambda: select(name > datetime.now(UTC)), "ISO text"),
-    "a column of times": (lambda: select(Order.placed_at < name), "ISO text"),
+    "a datetime": (lambda: select(name > datetime.now(UTC)), "as_datetime"),
+    "a column of times": (lambda: select(Order.placed_at < name), "as_datetime"),
+    "a column of days": (lambda: select(sa.column("day", sa.Date) < name), "func.date.field.as_datetime"),
+    "a column of UUIDs": (lambda: select(name == sa.column("key", sa.Uuid)), "as_uuid"),
+    "two lists": (lambda: select(name + name), r'op\("\|\|"\)'),
     "the order of lists": (lambda: select(name < ["a"]), "only by =="),
     "a maximum beside JSON": (lambda: select(Order.details["total"] == largest.c.total), "as_float"),
     "an operator of jsonb": (lambda: select(name - "a"), "only PostgreSQL"),

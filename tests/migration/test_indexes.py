@@ -3,9 +3,10 @@
 import re
 import warnings
 from datetime import UTC, datetime, timedelta
+from uuid import uuid4
 
 import pytest
-from sqlalchemy import Column, ForeignKey, Index, Integer, MetaData, Table, event, func, insert, inspect, select
+from sqlalchemy import Column, ForeignKey, Index, Integer, MetaData, Table, Uuid, event, func, insert, inspect, select
 
 import qstore
 from qstore import migrate, transfer
@@ -112,6 +113,29 @@ def test_a_revision_from_sqlite_creates_an_index_that_queries_use_on_each_databa
     assert_queries_use_index(engine, shop)
     revisions.downgrade(engine)
     assert inspect(engine).get_table_names() == ["alembic_version"]
+
+
+def test_a_revision_creates_an_index_of_a_uuid(tmp_path, sqlite, engine):
+    skip_mariadb(engine)
+    shop = Shop(None)
+    users = Table("users", shop.metadata, Column("id", Uuid, primary_key=True))
+    user = shop.Message.payload["user"].as_uuid()
+    Index("by_user", user)
+    revisions = Revisions(tmp_path / "revisions", shop.metadata)
+    revisions.autogenerate(sqlite)
+
+    revisions.upgrade(engine)
+
+    revisions.check(engine)
+    keys = [uuid4() for _ in range(1000)]
+    shop.stores.localqueue(engine).send_many([*({"user": str(key)} for key in keys), {"user": "no UUID"}])
+    with engine.begin() as connection:
+        connection.execute(insert(users), [{"id": key} for key in keys])
+        connection.exec_driver_sql(f"ANALYZE TABLE {MESSAGES}, users" if engine.name == "mysql" else "ANALYZE")
+        assert connection.scalars(select(shop.Message.id).where(user == keys[4])).all() == [5]
+    assert "by_user" in plan_of(engine, select(shop.Message.id).where(user == keys[4]))
+    of_one_message = select(users).join(shop.Message, user == users.c.id).where(shop.Message.id < 3)
+    assert re.search("PRIMARY', 'PRIMARY|users_pkey|autoindex_users", plan_of(engine, of_one_message))
 
 
 def test_autogenerate_follows_the_declaration_and_keeps_other_indexes(tmp_path, engine):

@@ -1,87 +1,134 @@
-"""`contains`: the items of a list, the fields of an object, or a part of a text."""
+"""`contains` and `has_key`, which mean what `@>` and `?` mean for JSONB. `contains` also finds a part of a text."""
 
-from typing import Any, override
+from functools import cache
+from typing import Any
 
 import sqlalchemy as sa
 
-from qstore.formats.naming import MYSQL
-from qstore.orm.functions import Sql, define
-from qstore.orm.values.comparisons import SAME_TREES, UNESCAPED, as_text, json_operand
-from qstore.orm.values.forms import PLAIN, Form, InForm, form_of
-from qstore.orm.values.parameters import JsonText, dumped, operand
-from qstore.orm.values.refusals import refuse
+from qstore.orm.conversions import field_of
+from qstore.orm.functions import Function, Sql, define
+from qstore.orm.values.comparisons import UNESCAPED, as_text, json_operand
+from qstore.orm.values.forms import PLAIN, Form, InForm, as_json, form_of
+from qstore.orm.values.parameters import JsonText
 
-_kind = define(
-    sa.Text(),
-    "json_type(<0>)",
-    "jsonb_typeof(<0>)",
-    "lower(json_type(<0>))",
-)
+_LEVELS_OF_SQL = 4
+"""SQLite needs a subquery for each level of the wanted JSON. It gets so many if the operand is a parameter or SQL."""
+_LEVELS_WITH_EXISTS = 2
+"""Two EXISTS are quicker than counting the matches, but in each level they would overflow the parser before 3.46."""
 
-# The arguments of these functions are the stored JSON, and the wanted JSON.
-# Turso computes a subquery also where CASE skips it. So `json_tree` must get JSON for each kind of item.
-_CONTAINERS = [f"iif({item}.atom IS NULL, {item}.value, NULL)" for item in ("qstore_had", "qstore_wanted")]
-_SAME_ITEM = f"""qstore_had.atom IS qstore_wanted.atom AND CASE WHEN qstore_had.atom IS NOT NULL THEN 1
-    ELSE qstore_had.type = qstore_wanted.type AND {SAME_TREES.format(*_CONTAINERS)} END"""
+# The first arguments of each function are the stored JSON, its parent and path, and the wanted JSON.
+# Turso computes a subquery also where CASE or OR skips it. So `json_each` must always get valid JSON.
+_STORED_ITEMS = "json_each(<1>, <2>)"
+_KIND = "json_type(<1>, <2>)"
 
 
-def _has_each(wanted: str, condition: str) -> str:
-    """Return SQLite's condition that the stored JSON has a match for each item or field of some JSON."""
-    has_match = f"EXISTS (SELECT 1 FROM json_each(<0>) AS qstore_had WHERE {condition})"  # noqa: S608  constants
-    return f"NOT EXISTS (SELECT 1 FROM json_each({wanted}) AS qstore_wanted WHERE NOT {has_match})"  # noqa: S608  constants
+def _is_alike(had: str, atom: str, kind: str) -> str:
+    """Return SQLite's condition that a row of `json_each` equals a scalar, or is a list or an object like another."""
+    return f"{had}.atom IS {atom} AND ({had}.type = {kind} OR {had}.type || {kind} IN ('integerreal', 'realinteger'))"
 
 
-def _on_mysql(condition: str) -> tuple[str, str]:
-    """Return the SQL for MySQL and for MariaDB of a condition that compares `{0}` and `{1}`."""
-    return condition.format("<0>", "<1>"), condition.format(UNESCAPED.format("<0>"), UNESCAPED.format("<1>"))
+def _has_each(had_items: str, wanted_items: str, levels: int) -> str:
+    """Return SQLite's condition that a list or an object has a match for each item or field of another one."""
+    had, wanted = f"qstore_had{levels}", f"qstore_wanted{levels}"
+    has_same_name = f"({had}.key = {wanted}.key OR typeof({wanted}.key) = 'integer')"
+    is_match = f"{has_same_name} AND {_is_alike(had, f'{wanted}.atom', f'{wanted}.type')}"
+    if levels > 1:
+        is_match = f"{_has_each(_parts_of(had), _parts_of(wanted), levels - 1)} AND {is_match}"
+    else:
+        is_match = f"{is_match} AND {_fails_if_it_has_parts(wanted)}"
+    had_rows, wanted_rows = f"{had_items} AS {had}", f"{wanted_items} AS {wanted}"
+    if levels <= _LEVELS_WITH_EXISTS:
+        has_match = f"EXISTS (SELECT 1 FROM {had_rows} WHERE {is_match})"  # noqa: S608  constants
+        return f"NOT EXISTS (SELECT 1 FROM {wanted_rows} WHERE NOT {has_match})"  # noqa: S608  constants
+    matched = f"SELECT count(DISTINCT {wanted}.key) FROM {wanted_rows}, {had_rows} WHERE {is_match}"  # noqa: S608  constants
+    return f"({matched}) = (SELECT count({wanted}.key) FROM {wanted_rows})"  # noqa: S608  constants
 
+
+def _parts_of(item: str) -> str:
+    return f"json_each(iif({item}.atom IS NULL, {item}.value, NULL))"
+
+
+def _fails_if_it_has_parts(item: str) -> str:
+    """Return a condition that is true for a scalar, `[]` and `{}`. Otherwise, the error quotes the invalid path."""
+    too_deep = f"'qstore: the SQL operand of contains has more than {_LEVELS_OF_SQL} levels. Pass a Python value'"
+    return f"json_type('0', iif({item}.atom IS NULL AND length({item}.value) > 2, {too_deep}, '$')) > ''"
+
+
+def _on_mysql(sql: str) -> tuple[str, str]:
+    """Return the SQL for MySQL and for MariaDB, in which `{}` tests whether the stored JSON has the wanted JSON."""
+    on_mariadb = f"json_contains({UNESCAPED.format('<0>')}, {UNESCAPED.format('<3>')})"
+    return sql.format("json_contains(<0>, <3>)"), sql.format(on_mariadb)
+
+
+_HAS_SCALAR = f"""EXISTS (SELECT 1 FROM {_STORED_ITEMS} AS qstore_had
+    WHERE {_is_alike("qstore_had", "json_extract(<3>, '$')", "json_type(<3>)")})"""  # noqa: S608  constants
 
 _has_scalar = define(
     sa.Boolean(),
-    "EXISTS (SELECT 1 FROM json_each(<0>) AS qstore_had WHERE qstore_had.atom = json_extract(<1>, '$'))",
-    "<0> @> <1>",
-    *_on_mysql("json_contains({0}, {1})"),
+    f"CASE {_KIND} WHEN 'array' THEN {_HAS_SCALAR} ELSE <4> END",
+    "CASE jsonb_typeof(<0>) WHEN 'array' THEN <0> @> <3> ELSE <4> END",
+    *_on_mysql("CASE json_type(<0>) WHEN 'ARRAY' THEN {} ELSE <4> END"),
 )
-_has_items = define(
+"""The last argument is the condition for a value that is no list."""
+
+
+@cache
+def _has_parts(levels: int) -> Function:
+    """Define `@>` for a wanted list or object with at most so many levels, if an object is put into a list."""
+    wanted = f"iif({_KIND} = 'array' AND json_type(<3>) = 'object', '[' || <3> || ']', <3>)"
+    is_comparable = f"nullif({_KIND}, 'null') IN ('array', json_type(<3>))"
+    has_each = _has_each(_STORED_ITEMS, f"json_each({wanted})", levels)
+    return define(
+        sa.Boolean(),
+        f"CASE {is_comparable} WHEN 0 THEN 0 WHEN 1 THEN {has_each} END",
+        "nullif(<0>, 'null') @> ANY (ARRAY[<3>, CAST('[]' AS jsonb) || <3>])",
+        *_on_mysql("CASE json_type(<0>) WHEN 'NULL' THEN NULL ELSE {} END"),
+    )
+
+
+_is_container = define(
     sa.Boolean(),
-    _has_each("CASE json_type(<1>) WHEN 'array' THEN <1> ELSE '[' || <1> || ']' END", _SAME_ITEM),
-    """NOT EXISTS (SELECT jsonb_array_elements(CAST('[]' AS jsonb) || <1>) EXCEPT SELECT jsonb_array_elements(<0>))""",
-    *_on_mysql("CASE json_type(<1>) WHEN 'OBJECT' THEN json_overlaps({0}, {1}) ELSE json_contains({0}, {1}) END"),
+    "json_type(<0>) IN ('array', 'object')",
+    "jsonb_typeof(<0>) IN ('array', 'object')",
+    "json_type(<0>) IN ('ARRAY', 'OBJECT')",
 )
-_has_fields = define(
+
+_has_key = define(
     sa.Boolean(),
-    _has_each("<1>", f"qstore_had.key = qstore_wanted.key AND {_SAME_ITEM}"),
-    "(<0> || <1>) = <0>",
-    *_on_mysql("json_contains({0}, {1})"),
+    f"CASE {_KIND} WHEN 'object' THEN json_type(<4>, <5>) IS NOT NULL ELSE {_HAS_SCALAR} END",
+    "coalesce(jsonb_exists(<0>, <3> #>> '{}'), false)",
+    *_on_mysql("CASE json_type(<0>) WHEN 'OBJECT' THEN json_extract(<4>, <5>) IS NOT NULL ELSE coalesce({}, 0) END"),
 )
+"""The last arguments are the parent and the path of the wanted field."""
 
 
-class _Wanted(JsonText):
-    """Sends the operand of `contains`."""
+def _levels(value: object) -> int:
+    """Return the number of lists and objects around the innermost part of a Python value."""
+    if not isinstance(value, (list, dict)):
+        return 0
+    parts = value.values() if isinstance(value, dict) else value
+    return 1 + max(map(_levels, parts), default=0)
 
-    cache_ok = True
 
-    @override
-    def process_bind_param(self, value: Any, dialect: sa.Dialect) -> str:
-        wanted = operand(value)
-        parts = wanted.values() if isinstance(wanted, dict) else wanted if isinstance(wanted, list) else ()
-        if dialect.name in MYSQL and any(isinstance(part, (list, dict)) for part in parts):
-            refuse("for a nested list or object, MySQL's contains would also find a larger one. Compare it with ==")
-        return dumped(wanted)
+def _arguments(field: Sql, wanted: Any) -> tuple[Sql, Sql, Sql, Sql]:
+    stored = field_of(as_json(field))
+    return InForm(field, Form.JSON), stored.parent, stored.path, json_operand(wanted, JsonText())
 
 
 def contains(field: Sql, wanted: Any, **options: Any) -> Sql:
     """Test a field for the result of `operand`. `options` are those of SQLAlchemy's `contains` for a text."""
-    stored = InForm(field, Form.JSON)
-    json = json_operand(wanted, _Wanted())
+    arguments = _arguments(field, wanted)
+    if isinstance(wanted, (list, dict)):
+        return _has_parts(_levels(wanted if isinstance(wanted, list) else [wanted]))(*arguments)
+    json = arguments[-1]
     part = wanted if isinstance(wanted, str) else InForm(json, Form.TEXT)
-    in_text = as_text(field).contains(part, **options)
-    is_scalar = isinstance(wanted, (str, int, float)) or form_of(wanted) in PLAIN
-    if is_scalar:
-        return sa.case((_kind(stored) == "array", _has_scalar(stored, json)), else_=in_text)
-    are_objects = (_kind(stored) == "object") & (_kind(json) == "object")
-    return sa.case(
-        (_kind(stored) == "array", _has_items(stored, json)),
-        (are_objects, _has_fields(stored, json)),
-        else_=in_text,
-    )
+    has_scalar = _has_scalar(*arguments, as_text(field).contains(part, **options))
+    if not isinstance(wanted, sa.ClauseElement) or form_of(wanted) in PLAIN:
+        return has_scalar
+    return sa.case((_is_container(json), _has_parts(_LEVELS_OF_SQL + 1)(*arguments)), else_=has_scalar)
+
+
+def has_key(parent: Sql, field: Sql, name: Any) -> Sql:
+    """Whether an object has a field, or a list has its name. `field` is `parent[name]`. The result is never NULL."""
+    wanted = field_of(as_json(field))
+    return _has_key(*_arguments(parent, name), wanted.parent, wanted.path)

@@ -196,7 +196,7 @@ def form_of_type(given: TypeEngine[Any]) -> Form | None:
             return Form.NUMBER
         case sa.Boolean():
             return Form.BOOLEAN
-    return refuse_type(type(given).__name__)
+    return refuse_type(type(given))
 
 
 def form_of(expression: Any, position: int = 0) -> Form | None:

@@ -54,7 +54,7 @@ def _value(given: object) -> Any:
             return {name: operand(item) for name, item in given.items()}
         case Iterable() if not isinstance(given, (bytes, bytearray)):
             return [operand(item) for item in given]
-    return refuse_type(type(given).__name__)
+    return refuse_type(type(given))
 
 
 def with_type(parameter: BindParameter[Any], new_type: TypeEngine[Any]) -> BindParameter[Any]:

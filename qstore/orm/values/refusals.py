@@ -1,11 +1,19 @@
 """The errors for a query in which a field without a conversion has no single meaning."""
 
+from datetime import timedelta
 from typing import Never
+
+from sqlalchemy import Date, DateTime, Uuid
 
 from qstore.errors import InvalidInput
 
-_CONVERSIONS = "as_string(), as_integer(), as_float(), as_numeric() or as_boolean()"
-_ISO_TEXT = 'an ISO text in the stored form and time zone, such as "2027-01-02T12:00:00Z"'
+_CONVERSIONS = "as_string(), as_integer(), as_float(), as_numeric(), as_boolean(), as_uuid() or as_datetime()"
+_ADVICE_FOR_TYPES: dict[type, str] = {
+    Uuid: "Convert the field with as_uuid()",
+    DateTime: "Convert the field with as_datetime()",
+    timedelta: "Convert the field with as_datetime()",
+    Date: "Write func.date(field.as_datetime())",
+}
 
 
 def refuse(problem: str) -> Never:
@@ -29,18 +37,14 @@ def refuse_jsonb() -> Never:
 
 
 def refuse_time() -> Never:
-    """Raise the error for a datetime, whose text depends on its time zone and on the database."""
+    """Raise the error for a time, whose text depends on its time zone and on its fraction."""
     raise InvalidInput(
-        "field",
-        f"cannot be combined with a datetime, because JSON has a time as a text. Use {_ISO_TEXT}. Do not put"
-        " as_string() beside the datetime: that compares texts of different forms",
+        "field", "cannot be combined with a time, because JSON has it as a text. Convert the field with as_datetime()"
     )
 
 
-def refuse_type(name: str) -> Never:
-    """Raise the error for an operand of a type that JSON lacks."""
-    raise InvalidInput(
-        "field",
-        f"cannot be combined with the type {name}, which JSON lacks. Use values as the JSON has them: for a time, that"
-        f" is {_ISO_TEXT}. In SQL, {_CONVERSIONS} is right only if the other side has that form too",
-    )
+def refuse_type(given: type) -> Never:
+    """Raise the error for an operand of a type that JSON lacks. `given` is a type of Python or of SQLAlchemy."""
+    other = "Use values as the JSON has them. In SQL, as_string() is right only if the other side has that form too"
+    advice = next((advice for kind, advice in _ADVICE_FOR_TYPES.items() if issubclass(given, kind)), other)
+    raise InvalidInput("field", f"cannot be combined with the type {given.__name__}, which JSON lacks. {advice}")

@@ -58,7 +58,7 @@ _number_of_json = _define(
     WHEN 'text' THEN {_number_in(_ITEM)} END"""
 )
 _with_booleans = _define(
-    f"CASE {_TYPE} WHEN 'true' THEN json('true') WHEN 'false' THEN json('false') ELSE json_quote({_ITEM}) END"
+    f"CASE {_TYPE} WHEN 'true' THEN json('true') WHEN 'false' THEN json('false') ELSE json_quote({_NATIVE}) END"
 )
 
 # The argument of these functions is a `VALUE`.
