@@ -4,8 +4,17 @@ The text is a date, which a time with or without seconds can follow, and then `Z
 Digits behind the microseconds are cut, as in Python. The databases would round them.
 """
 
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.sql.compiler import SQLCompiler
+
+from qstore.compat.sqlalchemy.ancestors import ancestors, is_wrapper
+from qstore.errors import InvalidInput
 from qstore.orm import conversions, mysql, times
 from qstore.orm.functions import Sql, define
+from qstore.orm.surroundings import compared_sides, stored_type
 
 # SQLite's `datetime` rounds to milliseconds, and takes 30 February, a number or "now". So it gets checked parts of `t`.
 _MINUTE = "substr(replace(t, 'T', ' ') || ' 00:00', 1, 16)"
@@ -50,6 +59,27 @@ class FieldAsTime(times.Time):
     """The result of `as_datetime`."""
 
     inherit_cache = True
+
+
+@compiles(FieldAsTime)
+def _compile(element: FieldAsTime, compiler: SQLCompiler, **options: Any) -> str:
+    """A stored date must stay that date in `func.date`. PostgreSQL would read its midnight in the session's zone."""
+    for sides in compared_sides():
+        time, other = map(times.without_conversions, sides)
+        if isinstance(time, FieldAsTime) and isinstance(stored_type(other.type, compiler.dialect), sa.Date):
+            raise InvalidInput(
+                "field", "cannot be compared as a time with a Date. Write func.date(field.as_datetime())"
+            )
+    sql = times.compile_time(element, compiler, **options)
+    return f"({sql} AT TIME ZONE 'UTC')" if compiler.dialect.name == "postgresql" and _is_argument_of_date() else sql
+
+
+def _is_argument_of_date() -> bool:
+    _, *above = (ancestor.element for ancestor in ancestors())
+    parent = next(
+        (element for element in above if not is_wrapper(element) and not isinstance(element, sa.ClauseList)), None
+    )
+    return isinstance(parent, sa.Function) and parent.name.lower() == "date"
 
 
 def as_datetime(value: Sql) -> Sql:

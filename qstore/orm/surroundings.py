@@ -4,9 +4,11 @@ SQLAlchemy asks only the left operand's type about an operator, and the database
 """
 
 from collections.abc import Iterator
+from itertools import product
 from typing import Any
 
 import sqlalchemy as sa
+from sqlalchemy.sql import operators
 from sqlalchemy.sql.elements import ExpressionClauseList
 from sqlalchemy.sql.visitors import iterate
 from sqlalchemy.types import TypeEngine
@@ -26,6 +28,22 @@ def operations_around() -> list[Operation]:
     if any(isinstance(element, sa.AliasedReturnsRows) for element in elements):
         elements += iterate(elements[-1])
     return [element for element in elements if isinstance(element, (sa.BinaryExpression, ExpressionClauseList))]
+
+
+def compared_sides() -> Iterator[tuple[Sql, Sql]]:
+    """Yield both sides of the comparisons around the element that is being compiled, in both orders."""
+    for operation in operations_around():
+        if isinstance(operation, sa.BinaryExpression) and operators.is_comparison(operation.operator):
+            for left, right in _compared_pairs(operation):
+                yield left, right
+                yield right, left
+
+
+def _compared_pairs(comparison: sa.BinaryExpression[Any]) -> Iterator[tuple[Sql, Sql]]:
+    left = unwrapped(comparison.left)
+    width = len(left.clauses) if isinstance(left, sa.Tuple) else 1
+    for position in range(width):
+        yield from product(origins(left, position), origins(comparison.right, position))
 
 
 def origins(operand: Any, position: int = 0) -> Iterator[Sql]:

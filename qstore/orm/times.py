@@ -18,11 +18,13 @@ from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.operators import OperatorType
 
 from qstore.common.clock import utc
+from qstore.compat.sqlalchemy.ancestors import unwrapped
 from qstore.errors import InvalidInput
 from qstore.orm.epochs import with_time_zone
 from qstore.orm.functions import Sql, define
 from qstore.orm.surroundings import operations_around, stored_type
 from qstore.orm.values.forms import ValueType
+from qstore.orm.values.parameters import with_type
 from qstore.orm.values.refusals import refuse_time
 
 _SUMS = (operators.add, operators.sub)
@@ -110,8 +112,15 @@ def _zoned(instant: Sql) -> Sql:
     return _with_zone(instant) if isinstance(instant.type, InstantWithoutZone) else _as_operand(instant)
 
 
+def without_conversions(operand: Sql) -> Sql:
+    """Return an operand of a comparison as it was before it got its zone."""
+    if isinstance(operand, sa.FunctionElement) and type(operand.type) is _Operand:
+        return without_conversions(unwrapped(operand.clauses.clauses[0]))
+    return operand
+
+
 def _operand(given: Any, op: OperatorType) -> Any:
-    """Give the right operand its zone. A parameter is in UTC already."""
+    """Give the right operand its zone."""
     if isinstance(given, (list, tuple)):  # the items of `in_`
         return [_operand(item, op) for item in given]
     if not isinstance(given, sa.SQLColumnExpression) or isinstance(given, sa.LambdaElement):
@@ -119,6 +128,8 @@ def _operand(given: Any, op: OperatorType) -> Any:
     element: Any = given.__clause_element__() if hasattr(given, "__clause_element__") else given
     if isinstance(element.type, ValueType):
         refuse_time()
+    if isinstance(element, sa.BindParameter) and isinstance(element.type, sa.DateTime):
+        return with_type(element, _Operand())  # its own type would drop the offset
     if isinstance(element.type, Instant):
         return _zoned(element)
     is_expression = isinstance(element, (sa.BinaryExpression, sa.ColumnClause, sa.Function, sa.Label, sa.ScalarSelect))
@@ -148,7 +159,8 @@ class Time(sa.FunctionElement[Any]):
 
 
 @compiles(Time)
-def _compile(element: Time, compiler: SQLCompiler, **options: Any) -> str:
+def compile_time(element: Time, compiler: SQLCompiler, **options: Any) -> str:
+    """Return the SQL of a time, unless the database would compute wrongly with it."""
     if compiler.dialect.name != "postgresql":
         _refuse_arithmetic(compiler.dialect)
     return compiler.process(element.clauses.clauses[0], **options)
@@ -165,5 +177,5 @@ def _refuse_arithmetic(dialect: sa.Dialect) -> None:
             raise InvalidInput(
                 "time",
                 "only PostgreSQL can add a timedelta to a time, or subtract times. Move the timedelta to the datetime,"
-                " as in `time < now - timedelta(days=3)`, or select the times and compute in Python",
+                " as in `time < now - timedelta(days=3)`. For the difference of two times, select both",
             )

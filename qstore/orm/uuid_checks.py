@@ -1,20 +1,15 @@
 """Refuses to compare a field with a UUID in another form. The comparison would silently find nothing."""
 
-from collections.abc import Iterator
 from functools import cache
-from itertools import product
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy.sql import operators
 from sqlalchemy.types import TypeEngine
 lazy from sqlalchemy.dialects import postgresql
 
-from qstore.compat.sqlalchemy.ancestors import unwrapped
 from qstore.errors import InvalidInput
 from qstore.formats.naming import MYSQL
-from qstore.orm.functions import Sql
-from qstore.orm.surroundings import operations_around, origins, stored_type
+from qstore.orm.surroundings import compared_sides, stored_type
 
 _DIGITS = 32
 _BYTES = (sa.LargeBinary, sa.BINARY, sa.VARBINARY)
@@ -22,28 +17,12 @@ _BYTES = (sa.LargeBinary, sa.BINARY, sa.VARBINARY)
 
 def check_conversions(dialect: sa.Dialect) -> None:
     """Check each comparison that can receive the conversion that is being compiled."""
-    for expression, other in compared_types():
+    for expression, other in compared_sides():
         method = vars(expression).get("method")
         if method == "as_string":
-            check_text(other, dialect)
+            check_text(other.type, dialect)
         elif method == "as_uuid":
-            _check_uuid(other, dialect)
-
-
-def compared_types() -> Iterator[tuple[Sql, TypeEngine[Any]]]:
-    """Yield both sides of the comparisons around the element that is being compiled, each with the other's type."""
-    for operation in operations_around():
-        if isinstance(operation, sa.BinaryExpression) and operators.is_comparison(operation.operator):
-            for left, right in _compared_pairs(operation):
-                yield left, right.type
-                yield right, left.type
-
-
-def _compared_pairs(comparison: sa.BinaryExpression[Any]) -> Iterator[tuple[Sql, Sql]]:
-    left = unwrapped(comparison.left)
-    width = len(left.clauses) if isinstance(left, sa.Tuple) else 1
-    for position in range(width):
-        yield from product(origins(left, position), origins(comparison.right, position))
+            _check_uuid(other.type, dialect)
 
 
 def check_text(other: TypeEngine[Any], dialect: sa.Dialect) -> None:

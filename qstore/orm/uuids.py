@@ -4,12 +4,27 @@ This SQL is stored in the indexes of applications, like that of the other conver
 """
 
 from contextlib import suppress
+from itertools import takewhile
 from typing import Any, override
 from uuid import UUID
 
-from sqlalchemy import Dialect, TypeDecorator, Uuid
+from sqlalchemy import (
+    BindParameter,
+    BooleanClauseList,
+    Dialect,
+    FunctionElement,
+    SelectBase,
+    TypeDecorator,
+    UpdateBase,
+    Uuid,
+)
+from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.sql.compiler import SQLCompiler
+from sqlalchemy.sql.visitors import iterate
 
+from qstore.compat.sqlalchemy.ancestors import ancestors
 from qstore.errors import InvalidInput, short_repr
+from qstore.formats.naming import MYSQL
 from qstore.orm import conversions, mysql
 from qstore.orm.functions import Sql, define
 
@@ -48,6 +63,29 @@ _uuid = define(
 """The arguments are those of `conversions.Field`."""
 
 
+class _BesideParameters(FunctionElement[UUID]):
+    """Where SQLAlchemy uses MariaDB's own type, it sends a `Uuid` with hyphens. Only that type equals both forms."""
+
+    type = _Uuid()
+    inherit_cache = True
+
+
+@compiles(_BesideParameters)
+def _compile(element: _BesideParameters, compiler: SQLCompiler, **options: Any) -> str:
+    digits = compiler.process(element.clauses.clauses[0], **options)
+    has_own_type = compiler.dialect.name in MYSQL and compiler.dialect.supports_native_uuid
+    return f"CAST({digits} AS UUID)" if has_own_type and _is_beside_uuid_parameter() else digits
+
+
+def _is_beside_uuid_parameter() -> bool:
+    """Whether the condition or the column that is being compiled has a parameter of the type `Uuid`."""
+    elements = (ancestor.element for ancestor in ancestors())
+    *_, outermost = takewhile(
+        lambda element: not isinstance(element, (BooleanClauseList, SelectBase, UpdateBase)), elements
+    )
+    return any(isinstance(part, BindParameter) and isinstance(part.type, Uuid) for part in iterate(outermost))
+
+
 def as_uuid(value: Sql) -> Sql:
     """Return a text of 32 hex digits, with or without hyphens, as a UUID."""
-    return conversions.Conversion(_uuid(*conversions.field_as_written(value)), value, "as_uuid")
+    return conversions.Conversion(_BesideParameters(_uuid(*conversions.field_as_written(value))), value, "as_uuid")

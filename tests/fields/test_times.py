@@ -88,14 +88,23 @@ def test_any_other_value_is_null_also_in_a_write(session):
 def test_a_time_compares_with_values_and_with_the_times_of_the_application(session):
     send(session, "2027-01-02T11:59:59.5Z", "2027-01-02T12:00:00Z", "2027-01-02T07:00:00.5-05:00")
     is_mysql = session.get_bind().name == "mysql"  # a DATETIME has no zone
-    session.execute(visits.insert().values(id=1, at=NOON.astimezone(TOKYO) if is_mysql else NOON, day=NOON.date()))
+    session.execute(visits.insert().values(id=1, at=NOON.astimezone(TOKYO) if is_mysql else NOON))
     assert found(session, at > NOON.astimezone(TOKYO)) == [3]
     assert found(session, at.in_([NOON])) == [2]
+    assert found(session, at == sa.literal(NOON.astimezone(TOKYO))) == [2]
     assert found(session, at.between(date(2027, 1, 2), NOON)) == [1, 2]
-    assert found(session, at > visits.c.at, visits.c.id <= Message.id) == [3]
-    assert found(session, visits.c.at > at, visits.c.id <= Message.id) == [1]
-    assert found(session, func.date(at) == visits.c.day, visits.c.id <= Message.id) == [1, 2, 3]
+    assert found(session, at > visits.c.at) == [3]
+    assert found(session, visits.c.at > at) == [1]
     assert session.scalar(select(func.max(at))) == NOON + timedelta(seconds=0.5)
+
+
+def test_the_day_of_a_time_is_that_of_utc_and_only_it_compares_with_a_date(session):
+    send(session, "2027-01-02", "2027-01-02T23:30:00Z", "2027-01-02T23:30:00-01:00")
+    session.execute(visits.insert().values(id=1, day=date(2027, 1, 2)))
+    assert found(session, func.date(at) == visits.c.day) == [1, 2]
+    for condition in (at == visits.c.day, visits.c.day <= at):
+        with pytest.raises(qstore.InvalidInput, match=r"func\.date"):
+            found(session, condition)
 
 
 def test_a_time_compares_with_the_time_of_its_message(session):

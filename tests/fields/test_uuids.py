@@ -79,6 +79,8 @@ def test_a_uuid_is_selected_and_found_with_or_without_hyphens(session):
     assert session.scalars(select(user).order_by(Message.id)).all() == [ADA, ADA] + [None] * len(OTHER_VALUES)
     assert found(session, user == ADA) == [1, 2]
     assert found(session, user.in_([str(ADA), str(BOB)])) == [1, 2]
+    assert found(session, user == sa.literal(ADA)) == [1, 2]
+    assert found(session, sa.func.coalesce(user, BOB) != BOB) == [1, 2]
     with pytest.raises(StatementError, match="expected a UUID"):
         found(session, user == "ada")
 

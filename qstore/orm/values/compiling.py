@@ -15,6 +15,7 @@ from qstore.compat.sqlalchemy.elements import current_where
 from qstore.formats.naming import MYSQL
 from qstore.orm import uuid_checks
 from qstore.orm.functions import Sql
+from qstore.orm.surroundings import compared_sides
 from qstore.orm.values import places
 from qstore.orm.values.database import Database
 from qstore.orm.values.forms import (
@@ -73,9 +74,9 @@ def _compile_field(field: Bare, compiler: SQLCompiler, **options: Any) -> str:
         return compiler.process(_converted(source, form, place, database), **options)
 
     database.check(place)
-    for expression, other in uuid_checks.compared_types():
+    for expression, other in compared_sides():
         if isinstance(expression, Bare):
-            uuid_checks.check_text(other, compiler.dialect)
+            uuid_checks.check_text(other.type, compiler.dialect)
     if _ends_in_plain_column(above):
         _check_plain_columns(compiler.statement, database)
     if Form.JSON not in database.accepts_value_for and _is_read_as_json(above):
