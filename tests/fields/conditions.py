@@ -7,7 +7,7 @@ from statistics import fmean
 from typing import Any, override
 
 from tests.fields import jsonb
-from tests.fields.documents import COMPLETE_ROWS, INSTANTS, TOP_FIELDS, Field, Kind, Row
+from tests.fields.documents import COMPLETE_ROWS, INSTANTS, LONG, TOP_FIELDS, Field, Kind, Row
 from tests.fields.expressions import CONSTANTS, Expressions
 from tests.fields.parts import OTHER_SHAPES, random_part
 from tests.fields.queries import Trait
@@ -113,6 +113,8 @@ class Conditions(Expressions):
         is_whole = value.field is not None and not value.field.path
 
         def evaluate(row: Row) -> bool:
+            if is_whole and self.is_behind_subquery and self.source.engine.name == "sqlite" and row.document is None:
+                raise Undefined  # SQLite has no value for `null` that survives a subquery. The manual names this limit
             is_none = value.is_missing(row) if is_whole else value.evaluate(row) is None
             return is_none == TESTS_FOR_NONE[template]
 
@@ -294,13 +296,15 @@ class Conditions(Expressions):
             container = self.chance.choice([container, container, self.field(Kind.TEXT)])
 
         def evaluate(row: Row) -> bool | None:
-            if container.is_missing(row):
-                return None
             value = container.evaluate(row)
-            if value is None and not isinstance(wanted, list | dict):
-                raise Undefined  # False for JSONB, and NULL for the `contains` of a text column
+            if value is None:
+                return None  # as for a column of the type `JSONB(none_as_null=True)`
             if self.source.engine.name == "mysql" and _has_null_for_list(value, wanted):
                 raise Undefined  # the operand lacks the shape of this row
+            if self.source.database == "mariadb" and "[]" in repr(wanted)[1:]:
+                raise Undefined  # it finds a nested empty list in any list
+            if self.source.database == "mariadb" and str(LONG)[:16] in repr(wanted):
+                raise Undefined  # it compares numbers as floats
             lacks_brackets = isinstance(value, list) and not isinstance(wanted, list)
             return jsonb.contains(value, [wanted] if lacks_brackets else wanted)
 
