@@ -46,6 +46,8 @@ class Reads(NamedTuple):
     """A query for the server's time in epoch seconds."""
     schema: str = ""
     """A query for the server's time, and for a value that changes with the tables and columns of `:schema`."""
+    finds_waiting_in_page: bool = False
+    """Whether grouping a page of messages is quicker than a search in the index for each message."""
 
 
 def _columns_in_file(connection: Connection, place: StoreLocation, table: str) -> set[str]:
@@ -115,6 +117,7 @@ _POSTGRESQL = Reads(
     WHERE c.relkind IN ('r', 'p') AND c.relpersistence <> 't' AND n.nspname <> 'pg_catalog'
       AND coalesce(n.nspname = CAST(:schema AS TEXT), pg_table_is_visible(c.oid))
 """,
+    finds_waiting_in_page=True,
 )
 
 _IN_SCHEMA = "table_schema = coalesce(:schema, database())"
