@@ -64,7 +64,11 @@ _JSONB_BEFORE_16 = f"CASE WHEN {_has_digits(15_000)} THEN NULL WHEN {_matches_gr
 _ON_SQLITE = "CASE WHEN json_valid(<0>) THEN <0> END"
 
 document = define(NullType(), _ON_SQLITE, since_16(_JSONB, _JSONB_BEFORE_16), mysql.document("<0>"))
-"""Parses a text as JSON, or gives NULL."""
+"""Parses a text as JSON, or gives NULL. The stored views contain this SQL."""
+
+_JSONB_IF_USUAL = f"CASE WHEN pg_input_is_valid(<0>, 'jsonb') THEN CAST(<0> AS jsonb) ELSE {_JSONB} END"
+document_in_query = define(NullType(), _ON_SQLITE, since_16(_JSONB_IF_USUAL, _JSONB_BEFORE_16), mysql.document("<0>"))
+"""As `document`, but PostgreSQL copies the text only if that has a NUL."""
 
 # An index takes only immutable functions. That excludes `pg_input_is_valid`, `to_json` and `to_jsonb`.
 _indexable = define(NullType(), _ON_SQLITE, since_16(_IMMUTABLE_JSONB, _JSONB_BEFORE_16), mysql.document("<0>"))
@@ -101,7 +105,7 @@ def stored_json(
     def parsed(parse: Function, quote: Function) -> Sql:
         return parse(text) if payload_type is None else _by_type(payload_type, parse(text), quote(text))
 
-    checked = [parsed(document, _string), parsed(_indexable, _string), parsed(_quick, _quick_string)]
+    checked = [parsed(document_in_query, _string), parsed(_indexable, _string), parsed(_quick, _quick_string)]
     if only_if is not None:
         checked = [case((only_if, form)) for form in checked]
     json: Sql = _Stored(*checked, parsed(_unchecked, _quick_string), text if source is None else source)
