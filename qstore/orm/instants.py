@@ -16,40 +16,44 @@ from qstore.orm import conversions, mysql, times
 from qstore.orm.functions import Sql, define
 from qstore.orm.surroundings import compared_sides, stored_type
 
-# SQLite's `datetime` rounds to milliseconds, and takes 30 February, a number or "now". So it gets checked parts of `t`.
-_MINUTE = "substr(replace(t, 'T', ' ') || ' 00:00', 1, 16)"
-_ZONE = "ltrim(substr(t, 17), ':.0123456789')"
-_SECONDS = "substr(t, 17, max(length(t) - 16 - length(z), 0))"
-_OFFSET_WITH_COLON = """CASE WHEN z IN ('', 'Z') THEN '' WHEN z GLOB '[-+][0-9][0-9]:[0-9][0-9]' THEN z
+# SQLite's `datetime` rounds to milliseconds, and takes 30 February, a number or "now". So it gets checked parts of the
+# text `t`: its minute `m`, its seconds `s` and its zone `z`. With LIMIT, each part is computed once.
+_OFFSET_WITH_COLON = """CASE WHEN z = 'Z' OR z = '' THEN '' WHEN z GLOB '[-+][0-9][0-9]:[0-9][0-9]' THEN z
     WHEN z GLOB '[-+][0-9][0-9]' THEN z || ':00' WHEN length(z) = 5 THEN substr(z, 1, 3) || ':' || substr(z, 4) END"""
-_PARTS = (
-    f"SELECT {_MINUTE} AS m, {_SECONDS} AS s, z FROM (SELECT t, {_ZONE} AS z FROM (SELECT json_extract(<0>, <1>) AS t))"  # noqa: S608  constants
-)
+_WITH_ZONE = "SELECT t, ltrim(substr(t, 17), '0123456789:.') AS z FROM (SELECT json_extract(<0>, <1>) AS t) LIMIT 1"
+_PARTS = f"""SELECT substr(replace(t, 'T', ' ') || ' 00:00', 1, 16) AS m,
+    substr(t, 17, max(length(t) - 16 - length(z), 0)) AS s, z FROM ({_WITH_ZONE}) LIMIT 1"""  # noqa: S608  constants
 _ON_SQLITE = f"""SELECT nullif(max(datetime(m || substr(s, 1, 3) || {_OFFSET_WITH_COLON}), '0001'), '0001')
         || '.' || substr(substr(s, 5) || '000000', 1, 6)
     FROM ({_PARTS}) WHERE datetime(m, '+0 days') = m || ':00'
     AND (s = '' OR s || '.0' GLOB ':[0-5][0-9].[0-9]*' AND substr(s, 5) NOT GLOB '*[:.]*')"""  # noqa: S608  constants
 
 # On the servers, a cast fails at an impossible date. So a regular expression has the whole calendar.
-_LEAP_YEAR = "[0-9]{2}(?:0[48]|[2468][048]|[13579][26])|(?:[02468][048]|[13579][26])00"
+_YEAR = "[1-9][0-9]{3}|0[1-9][0-9]{2}|00[1-9][0-9]|000[1-9]"
+_FOURTH = "(?:0[48]|[2468][048]|[13579][26])"
 _IN_EACH_YEAR = "(?:0[1-9]|1[0-2])-(?:0[1-9]|1[0-9]|2[0-8])|(?:0[13-9]|1[0-2])-(?:29|30)|(?:0[13578]|1[02])-31"
-_BEYOND_PYTHON = "0000|0001-01-01[^+]*[+](?:0[1-9]|1)|9999-12-31[^-]*-(?:0[1-9]|1)"
-_DAY = f"^(?!{_BEYOND_PYTHON})(?:[0-9]{{4}}-(?:{_IN_EACH_YEAR})|(?:{_LEAP_YEAR})-02-29)"
+_DAY = f"(?:(?:{_YEAR})-(?:{_IN_EACH_YEAR})|(?:[0-9]{{2}}{_FOURTH}|{_FOURTH}00)-02-29)"
 _TIME = "[T ](?:[01][0-9]|2[0-3]):[0-5][0-9](?::[0-5][0-9](?:[.][0-9]{1,6})?)?"
 _OFFSET = "[-+](?:0[0-9]|1[0-4])(?::?[0-5][0-9])?"
-_FURTHER_DIGITS = "(?<=[.][0-9]{6})[0-9]+"
 
-# The match includes the added Z only if the text has no zone of its own.
-_ON_POSTGRESQL = f"""CAST(substring(regexp_replace(<3>, '{_FURTHER_DIGITS}', '') || 'Z'
-    FROM '{_DAY}(?:Z$|{_TIME}(?:Z(?=Z?$)|{_OFFSET}(?=Z$)))') AS timestamptz)"""
+
+# A lookahead would make PostgreSQL several times slower. The last match ends at the text's zone, or at the added Z.
+_MICROSECONDS = r"regexp_replace(<3>, '([.][0-9]{6})[0-9]+', '\1')"
+_VALID = f"substring({_MICROSECONDS} FROM '^{_DAY}(?:{_TIME}(?:Z|{_OFFSET})?)?$')"
+_INSTANT = f"CAST(substring({_VALID} || 'Z' FROM '^.{{10}}[^-+Z]*(?:Z|[-+][^Z]*)') AS timestamptz)"
+# An offset can move a time beyond the years that Python has.
+_BEFORE, _BEHIND = "'0001-12-31 23:59:59.999999Z BC'", "'10000-01-01Z'"
+_ON_POSTGRESQL = f"nullif(nullif(least(greatest({_INSTANT}, {_BEFORE}), {_BEHIND}), {_BEFORE}), {_BEHIND})"
 
 # `convert_tz` would leave a time before 1970 as it is. So the offset is subtracted, as a number such as -53000.
-_TEXT = mysql.exact("json_unquote(json_extract(<0>, <1>))")
+_TEXT = mysql.exact("json_unquote(json_extract(<2>, <1>))")
 _END = "$(?![[:space:]])"
-_LOCAL = f"regexp_substr({_TEXT}, '{_DAY}(?:{_END}|{_TIME}(?=(?:{_FURTHER_DIGITS})?(?:Z|{_OFFSET})?{_END}))')"
+_BEYOND_PYTHON = "0001-01-01[^+]*[+](?:0[1-9]|1)|9999-12-31[^-]*-(?:0[1-9]|1)"
+_REST = f"(?:(?<=[.][0-9]{{6}})[0-9]+)?(?:Z|{_OFFSET})?{_END}"
+_LOCAL = f"regexp_substr({_TEXT}, '^(?!{_BEYOND_PYTHON}){_DAY}(?:{_END}|{_TIME}(?={_REST}))')"
 _OFFSET_ON_MYSQL = f"replace(regexp_substr(concat(substr({_TEXT}, 17), '+00'), '{_OFFSET}'), ':', '')"
-_ON_MYSQL = f"""subtime(CAST(/*M! nullif( */ {_LOCAL} /*M! , '') */ AS DATETIME(6)),
-    CAST(rpad({_OFFSET_ON_MYSQL}, 7, '0') AS SIGNED))"""
+_ON_MYSQL = f"""CASE WHEN <0> IS NOT NULL THEN subtime(CAST(/*M! nullif( */ {_LOCAL} /*M! , '') */ AS DATETIME(6)),
+    CAST(rpad({_OFFSET_ON_MYSQL}, 7, '0') AS SIGNED)) END"""
 
 _from_text = define(times.Instant(), _ON_SQLITE, _ON_POSTGRESQL, _ON_MYSQL)
 """The arguments are those of `conversions.Field`."""
