@@ -90,8 +90,10 @@ _Stored: Any = define(NullType(), "<0>")
 SOURCE = "qstore_source"
 """The name of a subquery's column with the stored text from which its column `arguments` was read."""
 
-type Form = Literal["indexable", "quick", "unchecked"]
-"""`quick` is only for PostgreSQL 16 and later. `unchecked` fails unless the text is valid JSON."""
+type Form = Literal["indexable", "quick", "unchecked", "source"]
+"""`quick` is only for PostgreSQL 16 and later. `unchecked` fails unless the text is valid JSON. `source` is only for
+SQLite, and also fails for a text payload.
+"""
 
 
 def stored_json(
@@ -119,8 +121,8 @@ def in_form(json: object, form: Form) -> Sql | None:
             parent = in_form(value.left, form)
             return None if parent is None else BinaryExpression(parent, value.right, value.operator, type_=value.type)
         case _Stored() as stored:
-            _, indexable, quick, unchecked, _ = stored.clauses
-            chosen: Sql = {"indexable": indexable, "quick": quick, "unchecked": unchecked}[form]
+            _, indexable, quick, unchecked, source = stored.clauses
+            chosen: Sql = {"indexable": indexable, "quick": quick, "unchecked": unchecked, "source": source}[form]
             return chosen
     return None
 

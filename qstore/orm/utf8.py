@@ -31,8 +31,8 @@ _ON_SQLITE = f"""instr(CAST(<0> AS BLOB), x'00') = 0
 
 
 def has_stray_bytes(text: str) -> str:
-    """Return SQLite's condition for a text that is not UTF-8."""
-    return f"{_without_lookalikes(text)} GLOB {_STRAY_BYTE}"
+    """Return SQLite's condition for a text that is not UTF-8. The first test is a short cut."""
+    return f"{text} GLOB {_STRAY_BYTE} AND {_without_lookalikes(text)} GLOB {_STRAY_BYTE}"
 
 
 # MariaDB also converts surrogates, which the driver cannot decode. Only MariaDB runs the comment.

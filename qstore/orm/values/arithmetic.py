@@ -4,8 +4,19 @@ from collections.abc import Callable
 from decimal import Decimal
 from typing import Any, override
 
-from sqlalchemy import BindParameter, ClauseElement, Dialect, Numeric, TypeDecorator, literal, type_coerce
+from sqlalchemy import (
+    BindParameter,
+    ClauseElement,
+    Dialect,
+    Function,
+    Numeric,
+    TextClause,
+    TypeDecorator,
+    literal,
+    type_coerce,
+)
 from sqlalchemy.sql import operators
+from sqlalchemy.sql.visitors import iterate
 
 from qstore.orm.functions import Sql, define
 from qstore.orm.values.forms import Form, InForm, form_of
@@ -107,11 +118,30 @@ _remainder = define(Number(), "<0> - <2> * <1>", _REMAINDER, _REMAINDER)
 _decimal = define(Number(), "<0>", "CAST(<0> AS numeric)")
 
 
+_NAMES = define(Number(), "qstore_a")(), define(Number(), "qstore_b")()
+_with_names = define(Number(), "SELECT <2> FROM (SELECT <0> AS qstore_a, <1> AS qstore_b)", "<3>", "<3>", turso="<3>")
+"""Lets SQLite compute each operand once. Arguments: both operands, and a formula with `_NAMES` and without them."""
+
+
+def _divided(op: operators.OperatorType, left: Sql, right: Sql) -> Sql:
+    """Apply `//` or `%`."""
+    exact = (_decimal(left), _decimal(right))
+    quotient = _floored(*exact)
+    return quotient if op is operators.floordiv else _remainder(*exact, quotient)
+
+
+def _can_have_aggregate(operand: Sql) -> bool:
+    """Whether an operand has a function or textual SQL. An aggregate would belong to the subquery of `_with_names`."""
+    parts = iterate(operand)
+    return any(isinstance(part, (Function, TextClause)) or getattr(part, "is_literal", False) for part in parts)
+
+
 def _computed(op: operators.OperatorType, left: Sql, right: Sql) -> Sql:
     if op is operators.truediv:
         return _quotient(left, right)
     if op in (operators.floordiv, operators.mod):
-        exact = (_decimal(left), _decimal(right))
-        quotient = _floored(*exact)
-        return quotient if op is operators.floordiv else _remainder(*exact, quotient)
+        result = _divided(op, left, right)
+        if _can_have_aggregate(left) or _can_have_aggregate(right):
+            return result
+        return _with_names(left, right, _divided(op, *_NAMES), result)
     return type_coerce(TypeDecorator.Comparator(left).operate(op, right), Number())

@@ -114,8 +114,12 @@ def _converted(source: Sql, form: Form | None, place: Place, database: Database)
 
 @compiles(Fetched)
 def _compile_fetched(element: Fetched, compiler: SQLCompiler, **options: Any) -> str:
-    sql = compiler.process(element.clause, **options)
-    return _database(compiler).fetched(sql) if isinstance(element.type, ValueType) else sql
+
+    def to_sql(expression: Sql) -> str:
+        return compiler.process(expression, **options)
+
+    is_value = isinstance(element.type, ValueType)
+    return _database(compiler).fetched(element.clause, to_sql) if is_value else to_sql(element.clause)
 
 
 def _is_read_as_json(above: list[Ancestor]) -> bool:

@@ -4,6 +4,7 @@ from functools import cache
 from typing import Any
 
 import sqlalchemy as sa
+from sqlalchemy.types import NullType
 
 from qstore.orm.conversions import field_of
 from qstore.orm.functions import Function, Sql, define
@@ -16,9 +17,12 @@ _LEVELS_OF_SQL = 4
 _LEVELS_WITH_EXISTS = 2
 """Two EXISTS are quicker than counting the matches, but in each level they would overflow the parser before 3.46."""
 
-# The first arguments of each function are the stored JSON, its parent and path, and the wanted JSON.
-# Turso computes a subquery also where CASE or OR skips it. So `json_each` must always get valid JSON.
-_STORED_ITEMS = "json_each(<1>, <2>)"
+_guarded_parent = define(NullType(), "<1>", turso="<0>")
+"""Arguments: a parent, checked and unchecked. Turso computes a subquery also where CASE skips it."""
+
+# The first arguments of each function are the stored JSON, its parent and path, the wanted JSON, and the parent for the
+# parts of CASE that only valid JSON reaches.
+_STORED_ITEMS = "json_each(<4>, <2>)"
 _KIND = "json_type(<1>, <2>)"
 
 
@@ -55,9 +59,13 @@ def _fails_if_it_has_parts(item: str) -> str:
 
 
 def _on_mysql(sql: str) -> tuple[str, str]:
-    """Return the SQL for MySQL and for MariaDB, in which `{}` tests whether the stored JSON has the wanted JSON."""
-    on_mariadb = f"json_contains({UNESCAPED.format('<0>')}, {UNESCAPED.format('<3>')})"
-    return sql.format("json_contains(<0>, <3>)"), sql.format(on_mariadb)
+    """Return the SQL for MySQL and for MariaDB, in which `{}` tests whether the stored JSON has the wanted JSON.
+
+    Only a row with valid JSON may reach that test.
+    """
+    unchecked = "json_extract(<4>, <2>)"
+    on_mariadb = f"json_contains({UNESCAPED.format(unchecked)}, {UNESCAPED.format('<3>')})"
+    return sql.format(f"json_contains({unchecked}, <3>)"), sql.format(on_mariadb)
 
 
 _HAS_SCALAR = f"""EXISTS (SELECT 1 FROM {_STORED_ITEMS} AS qstore_had
@@ -65,9 +73,9 @@ _HAS_SCALAR = f"""EXISTS (SELECT 1 FROM {_STORED_ITEMS} AS qstore_had
 
 _has_scalar = define(
     sa.Boolean(),
-    f"CASE {_KIND} WHEN 'array' THEN {_HAS_SCALAR} ELSE <4> END",
-    "CASE jsonb_typeof(<0>) WHEN 'array' THEN <0> @> <3> ELSE <4> END",
-    *_on_mysql("CASE json_type(<0>) WHEN 'ARRAY' THEN {} ELSE <4> END"),
+    f"CASE {_KIND} WHEN 'array' THEN {_HAS_SCALAR} ELSE <5> END",
+    "CASE jsonb_typeof(<0>) WHEN 'array' THEN <0> @> <3> ELSE <5> END",
+    *_on_mysql("CASE json_type(<0>) WHEN 'ARRAY' THEN {} ELSE <5> END"),
 )
 """The last argument is the condition for a value that is no list."""
 
@@ -82,7 +90,7 @@ def _has_parts(levels: int) -> Function:
         sa.Boolean(),
         f"CASE {is_comparable} WHEN 0 THEN 0 WHEN 1 THEN {has_each} END",
         "nullif(<0>, 'null') @> ANY (ARRAY[<3>, CAST('[]' AS jsonb) || <3>])",
-        *_on_mysql("CASE json_type(<0>) WHEN 'NULL' THEN NULL ELSE {} END"),
+        *_on_mysql("CASE WHEN json_type(<0>) <> 'NULL' THEN {} END"),
     )
 
 
@@ -95,11 +103,13 @@ _is_container = define(
 
 _has_key = define(
     sa.Boolean(),
-    f"CASE {_KIND} WHEN 'object' THEN json_type(<4>, <5>) IS NOT NULL ELSE {_HAS_SCALAR} END",
+    f"""CASE {_KIND} WHEN 'object' THEN json_type(<5>, <6>) IS NOT NULL WHEN 'array' THEN {_HAS_SCALAR}
+    WHEN 'text' THEN json_extract(<4>, <2>) IS json_extract(<3>, '$') ELSE 0 END""",
     "coalesce(jsonb_exists(<0>, <3> #>> '{}'), false)",
-    *_on_mysql("CASE json_type(<0>) WHEN 'OBJECT' THEN json_extract(<4>, <5>) IS NOT NULL ELSE coalesce({}, 0) END"),
+    *_on_mysql("""CASE coalesce(json_type(<0>), 'NULL') WHEN 'NULL' THEN 0
+    WHEN 'OBJECT' THEN json_extract(<5>, <6>) IS NOT NULL ELSE {} END"""),
 )
-"""The last arguments are the parent and the path of the wanted field."""
+"""The last arguments are the unchecked parent and the path of the wanted field."""
 
 
 def _levels(value: object) -> int:
@@ -110,17 +120,18 @@ def _levels(value: object) -> int:
     return 1 + max(map(_levels, parts), default=0)
 
 
-def _arguments(field: Sql, wanted: Any) -> tuple[Sql, Sql, Sql, Sql]:
+def _arguments(field: Sql, json: Sql) -> tuple[Sql, ...]:
     stored = field_of(as_json(field))
-    return InForm(field, Form.JSON), stored.parent, stored.path, json_operand(wanted, JsonText())
+    parent = _guarded_parent(stored.parent, stored.unchecked_parent)
+    return InForm(field, Form.JSON), stored.parent, stored.path, json, parent
 
 
 def contains(field: Sql, wanted: Any, **options: Any) -> Sql:
     """Test a field for the result of `operand`. `options` are those of SQLAlchemy's `contains` for a text."""
-    arguments = _arguments(field, wanted)
+    json = json_operand(wanted, JsonText())
+    arguments = _arguments(field, json)
     if isinstance(wanted, (list, dict)):
         return _has_parts(_levels(wanted if isinstance(wanted, list) else [wanted]))(*arguments)
-    json = arguments[-1]
     part = wanted if isinstance(wanted, str) else InForm(json, Form.TEXT)
     has_scalar = _has_scalar(*arguments, as_text(field).contains(part, **options))
     if not isinstance(wanted, sa.ClauseElement) or form_of(wanted) in PLAIN:
@@ -131,4 +142,4 @@ def contains(field: Sql, wanted: Any, **options: Any) -> Sql:
 def has_key(parent: Sql, field: Sql, name: Any) -> Sql:
     """Whether an object has a field, or a list has its name. `field` is `parent[name]`. The result is never NULL."""
     wanted = field_of(as_json(field))
-    return _has_key(*_arguments(parent, name), wanted.parent, wanted.path)
+    return _has_key(*_arguments(parent, json_operand(name, JsonText())), wanted.unchecked_parent, wanted.path)

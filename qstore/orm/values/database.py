@@ -1,6 +1,7 @@
 """The interface through which each database converts a field to a form."""
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 
 from qstore.orm.functions import Sql
 from qstore.orm.values.forms import Form
@@ -37,6 +38,6 @@ class Database(ABC):
     def never_null(self, converted: Sql, form: Form) -> Sql:
         """Replace NULL by something that equals no value. NOT IN finds nothing if its subquery has a NULL."""
 
-    def fetched(self, value: str) -> str:
-        """Return the SQL that hands a `VALUE` to the driver."""
-        return value
+    def fetched(self, value: Sql, to_sql: Callable[[Sql], str]) -> str:
+        """Return the SQL that hands a `VALUE` to the driver. `to_sql` compiles an expression."""
+        return to_sql(value)

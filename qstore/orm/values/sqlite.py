@@ -4,7 +4,7 @@ A `VALUE` is a number, a text or NULL. A list, an object and a boolean are bytes
 SQLite's subtype for JSON, that form survives a subquery. SQLite sorts it by value, and computes with its booleans.
 """
 
-from contextlib import suppress
+from collections.abc import Callable
 from typing import override
 
 from sqlalchemy import JSON
@@ -13,10 +13,11 @@ from sqlalchemy.types import NullType
 
 from qstore.errors import UndecodablePayload
 from qstore.orm import conversions, utf8
+from qstore.orm.documents import in_form
 from qstore.orm.functions import Function, Sql, define
 from qstore.orm.paths import is_field
 from qstore.orm.values.database import Database
-from qstore.orm.values.forms import JSON_FORMS, Form
+from qstore.orm.values.forms import JSON_FORMS, Form, stored_json
 from qstore.orm.values.places import Place
 from qstore.orm.values.refusals import refuse_jsonb, refuse_sorting
 from qstore.serialization.decoding import decode_json
@@ -40,17 +41,40 @@ def _number_in(text: str) -> str:
 _TYPE = "json_type(<0>, <1>)"
 _ITEM = "json_extract(<2>, <1>)"
 _BOOLEANS = f"WHEN 'true' THEN {_TRUE} WHEN 'false' THEN {_FALSE}"
-_value_of_field = _define(
-    f"""CASE {_TYPE} WHEN 'text' THEN {_ITEM} WHEN 'integer' THEN {_ITEM} WHEN 'real' THEN {_ITEM} {_BOOLEANS}
-    WHEN 'array' THEN CAST({_ITEM} AS BLOB) WHEN 'object' THEN CAST({_ITEM} AS BLOB) END"""
-)
-# A whole value stays JSON where SQLite would change it: beyond 64 bits, and in older versions at a NUL.
-_WHOLE = "CAST(<2> AS BLOB)"
-_value_of_document = _define(
-    f"""CASE {_TYPE} WHEN 'object' THEN {_WHOLE} WHEN 'array' THEN {_WHOLE} WHEN 'real' THEN {_ITEM} {_BOOLEANS}
-    WHEN 'integer' THEN CASE typeof({_ITEM}) WHEN 'integer' THEN {_ITEM} ELSE {_WHOLE} END
-    WHEN 'text' THEN CASE instr(<2>, '\\u0000') WHEN 0 THEN {_ITEM} ELSE {_WHOLE} END END"""
-)
+_QUICK_ITEM = "json_extract(<4>, <1>)"
+"""As `_ITEM`, but not for a whole text. `<4>` is the shortest SQL for the parent."""
+
+
+def _value_of(text: Callable[[str], str]) -> Function:
+    """Define the function that turns JSON into a `VALUE`. `text` returns the SQL for a string."""
+    as_bytes = f"CAST({_QUICK_ITEM} AS BLOB)"
+    of_field = _define(
+        f"""CASE {_TYPE} WHEN 'text' THEN {text(_QUICK_ITEM)} WHEN 'integer' THEN {_QUICK_ITEM}
+        WHEN 'real' THEN {_QUICK_ITEM} {_BOOLEANS} WHEN 'array' THEN {as_bytes} WHEN 'object' THEN {as_bytes} END"""
+    )
+    # A whole value stays JSON where SQLite would change it: beyond 64 bits, and in older versions at a NUL.
+    whole = "CAST(<4> AS BLOB)"
+    of_document = _define(
+        f"""CASE {_TYPE} WHEN 'object' THEN {whole} WHEN 'array' THEN {whole} WHEN 'real' THEN {_QUICK_ITEM} {_BOOLEANS}
+        WHEN 'integer' THEN CASE typeof({_QUICK_ITEM}) WHEN 'integer' THEN {_QUICK_ITEM} ELSE {whole} END
+        WHEN 'text' THEN CASE instr(<2>, '\\u0000') WHEN 0 THEN {text(_ITEM)} ELSE CAST(<2> AS BLOB) END END"""
+    )
+
+    def value_of(json: Sql) -> Sql:
+        field = conversions.field_of(json)
+        source = in_form(field.parent, "source")
+        return (of_field if is_field(json) else of_document)(*field, field.parent if source is None else source)
+
+    return value_of
+
+
+def _decodable(text: str) -> str:
+    """The driver fails on a text that is not UTF-8, such as half a surrogate pair. So that text becomes bytes."""
+    return f"iif({utf8.has_stray_bytes(text)}, CAST('''' || {text} AS BLOB), {text})"
+
+
+_value = _value_of(lambda text: text)
+_fetched_json = _value_of(_decodable)
 _NATIVE = "json_extract(<0>, <1>)"
 _native_of_json = _define(_NATIVE)
 _number_of_json = _define(
@@ -106,8 +130,7 @@ class Sqlite(Database):
             case Form.TEXT if not place.sorters:
                 return conversions.as_text(json)
             case Form.VALUE | Form.KEY | Form.TRUTH | Form.BOOLEAN:
-                value = _value_of_field if is_field(json) else _value_of_document
-                return self.from_value(value(*field), place)
+                return self.from_value(_value(json), place)
         return _from_native(_native_of_json(*field), place)
 
     @override
@@ -145,10 +168,13 @@ class Sqlite(Database):
         return _or_last(converted)
 
     @override
-    def fetched(self, value: str) -> str:
-        """The driver fails on a text that is not UTF-8, such as half a surrogate pair. So that text becomes bytes."""
-        is_broken = f"typeof({value}) = 'text' AND {utf8.has_stray_bytes(value)}"
-        return f"CASE WHEN {is_broken} THEN CAST('''' || {value} AS BLOB) ELSE {value} END"
+    def fetched(self, value: Sql, to_sql: Callable[[Sql], str]) -> str:
+        """A stored field is read only once. The result still sorts by value, for ORDER BY with a label."""
+        json = stored_json(value)
+        if json is not None:
+            return to_sql(_fetched_json(json))
+        sql = to_sql(value)
+        return f"iif(typeof({sql}) = 'text', {_decodable(sql)}, {sql})"
 
 
 def _from_native(native: Sql, place: Place) -> Sql:
@@ -164,6 +190,7 @@ def decoded(fetched: object) -> object:
         return fetched
     if fetched in (b"1", b"0"):
         return fetched == b"1"
-    with suppress(UnicodeDecodeError, UndecodablePayload):
+    try:  # `suppress` would take a tenth of the time of a query
         return fetched[1:].decode(errors="surrogatepass") if fetched.startswith(b"'") else decode_json(0, fetched)
-    return None
+    except UnicodeDecodeError, UndecodablePayload:
+        return None
