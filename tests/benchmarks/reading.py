@@ -9,8 +9,9 @@ import argparse
 import json
 import re
 import time
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import batched
+from uuid import UUID
 
 import pandas as pd
 from sqlalchemy import MetaData, create_engine, func, select, text
@@ -18,13 +19,14 @@ from sqlalchemy import MetaData, create_engine, func, select, text
 import qstore
 
 metadata = MetaData()
-stores = qstore.mount(metadata)
+stores = qstore.mount(metadata, stores=["transport", "localqueue", "localkv"], queues=["typed"])
 tasks = qstore.Tasks(metadata)
 
 QUEUE, MESSAGES, KV = "qstore_localqueue_messages", "qstore_transport_messages", "qstore_localkv_kv"
-CALLS = "qstore_default_localqueue_messages"
+CALLS, TYPED = "qstore_default_localqueue_messages", "qstore_typed_localqueue_messages"
 
 GROUPS = 50
+NOON = datetime(2027, 1, 2, 12, tzinfo=UTC)
 
 FIELD = {
     "sqlite": lambda column, *path: f"json_extract(CAST({column} AS TEXT), '$.{'.'.join(path)}')",
@@ -37,10 +39,49 @@ FIELD = {
 def charge(order_id: int, to: str) -> None: ...
 
 
+def typed_order(number):
+    """Return a payload with the types of a pydantic model."""
+    order = {"user": UUID(int=number % 2000), "at": NOON + timedelta(seconds=(number - 500) * 1.25)}
+    order["items"] = [{"sku": f"A{(number + line) % 9}", "count": line} for line in range(3)]
+    return order | ({"phone": None} if number % 3 else {})
+
+
+def typed_conditions(database):
+    """Return pairs of conditions by name: qstore's, and the one in plain SQL."""
+    payload = stores.queue("typed").Message.payload
+    user, at = (FIELD[database]("payload_data", name) for name in ("user", "at"))
+    wanted = """'[{"sku": "A1"}]'"""
+    plain = {
+        "sqlite": (
+            f"julianday({at}) > julianday('2027-01-02 12:00')",
+            "json_type(payload_data, '$.phone') IS NOT NULL",
+            "EXISTS (SELECT 1 FROM json_each(payload_data, '$.items') WHERE json_extract(value, '$.sku') = 'A1')",
+        ),
+        "postgresql": (
+            f"CAST({at} AS timestamptz) > '2027-01-02 12:00Z'",
+            "jsonb_exists(CAST(payload_data AS jsonb), 'phone')",
+            f"CAST(payload_data AS jsonb) -> 'items' @> {wanted}",
+        ),
+        "mysql": (
+            f"CAST(replace({at}, 'Z', '') AS DATETIME(6)) > '2027-01-02 12:00'",
+            "json_contains_path(CONVERT(payload_data USING utf8mb4), 'one', '$.phone')",
+            f"json_contains(CONVERT(payload_data USING utf8mb4), {wanted}, '$.items')",
+        ),
+    }
+    is_later, has_phone, has_item = plain[database]
+    return {
+        "as_uuid": (payload["user"].as_uuid() == UUID(int=17), f"{user} = '{UUID(int=17)}'"),
+        "as_datetime": (payload["at"].as_datetime() > NOON, is_later),
+        "has_key": (payload.has_key("phone"), has_phone),
+        "nested contains": (payload["items"].contains([{"sku": "A1"}]), has_item),
+    }
+
+
 def fill(engine, rows, *, in_batches):
     metadata.create_all(engine)
     for numbers in batched(range(rows), 5000, strict=False):
         orders = [{"order_id": number % 2000, "to": f"ada{number % 50}"} for number in numbers]
+        stores.localqueue(engine, name="typed").send_many(map(typed_order, numbers))
         groups = [f"ada{number * GROUPS // rows if in_batches else number % GROUPS}" for number in numbers]
         events = [(group, qstore.Event(kind="paid", data=order)) for group, order in zip(groups, orders, strict=True)]
         stores.localqueue(engine).send_many(orders)
@@ -50,7 +91,7 @@ def fill(engine, rows, *, in_batches):
         )
         charge.send_many(engine, orders)
     with engine.begin() as connection:
-        tables = f"TABLE {QUEUE}, {MESSAGES}, {KV}, {CALLS}" if engine.name == "mysql" else ""
+        tables = f"TABLE {QUEUE}, {MESSAGES}, {KV}, {CALLS}, {TYPED}" if engine.name == "mysql" else ""
         connection.execute(text(f"ANALYZE {tables}"))
 
 
@@ -82,7 +123,13 @@ def ways(engine, view):
     ready = f"SELECT count(*) FROM {QUEUE} WHERE visible_at <= {now}"
     of_ada = f"WHERE {field('payload_data', 'data', 'to')} = 'ada7'"
     by_group = f"SELECT group_id, count(*), min(seq) FROM {MESSAGES} GROUP BY group_id"
-    return {
+    typed = {
+        f"typed field: {name}": count(
+            stores.queue("typed").Message, ours, f"SELECT count(*) FROM {TYPED} WHERE {plain}"
+        )
+        for name, (ours, plain) in typed_conditions(engine.name).items()
+    }
+    return typed | {
         "model: state": count(message, message.state == "ready", ready),
         "model: _utc": count(message, message.visible_at_utc <= datetime.now(UTC), ready),
         "model: is_expired": count(entry, entry.is_expired, f"SELECT count(*) FROM {KV} WHERE expires_at <= {now}"),
