@@ -10,12 +10,14 @@
 Whether a connection has SQLite's write lock is a further question, which `host_transaction` answers.
 """
 
+import sys
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, NamedTuple, override
 from weakref import ref
 
 from sqlalchemy import Connection, CursorResult, RootTransaction
+from sqlalchemy.engine.interfaces import ExecuteStyle
 
 from qstore.backends.database.error_kinds import noting_store_errors
 from qstore.backends.sqlite.host_transaction import is_in_transaction, schema_version, total_changes
@@ -48,6 +50,10 @@ class Tracker(Observer):
     """Called before a statement that would end the transaction, and on SQLite before one that finds it ended."""
     before_write: Callable[[], None] | None = None
     """On SQLite, called before a write, a savepoint or a streamed read. While it is set, other reads fetch all rows."""
+    after_script: Callable[[Connection, BaseException | None], None] | None = None
+    """On a server, called after a text that can have several statements, with its error."""
+    fetches_before_statements = False
+    """Whether each statement first fetches the rest of the open results."""
     has_failed = False
     """Whether the last statement has failed. SQLite can then have rolled back by itself."""
     _writes = 0
@@ -62,6 +68,8 @@ class Tracker(Observer):
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection)
         self._is_sqlite = connection.dialect.name == "sqlite"
+        self._is_lazy = self._is_sqlite and not connection.dialect.is_async
+        """Whether the driver leaves the rows of each result in the database, until they are fetched."""
         self._earlier_rows = total_changes(connection) if self._is_sqlite else None
         """None unless the driver counts rows."""
         self._savepoints: dict[str | None, tuple[int, tuple[_OpenResult, ...]]] = {}
@@ -93,7 +101,8 @@ class Tracker(Observer):
         for reference, transaction in results:
             cursor = reference()
             if cursor is not None and transaction is not None and transaction.is_active:
-                cursor.fetch_rest(transaction.connection)
+                # On a server, the error can have ended the transaction.
+                cursor.fetch_rest(transaction.connection, row_by_row=self._is_lazy, raises_at_once=not self._is_sqlite)
 
     def notice_end(self, connection: Connection) -> None:
         """Call `on_end` if the driver has ended SQLite's transaction, as `executescript` does."""
@@ -101,13 +110,15 @@ class Tracker(Observer):
             self.on_end()
 
     @override
-    def before(self, connection: Connection, statement: str | None, options: Any) -> tuple[Any, Any]:
+    def before(self, connection: Connection, statement: str | None, options: Any) -> tuple[Any, bool]:
         facts = classify(statement)
         if self.on_end is not None and facts.kind is Kind.END:
             self.on_end()
+        if self._open_results and self.fetches_before_statements:
+            self.fetch_open_results()
         if not self._is_sqlite:
-            is_counted = facts.kind is Kind.ROWS  # SQLAlchemy otherwise forgets the `rowcount` of an INSERT
-            return (facts, None), options.union({"preserve_rowcount": True}) if is_counted else options
+            may_be_script = statement is None or ";" in statement
+            return (facts, None, may_be_script), facts.kind is Kind.ROWS
         self.notice_end(connection)
         if self.before_write is not None and _needs_write_lock(statement, facts, options):
             self.before_write()
@@ -116,12 +127,14 @@ class Tracker(Observer):
             earlier = schema_version(connection)
         elif facts.kind is Kind.ROWS and facts.name in self._temporary_tables:
             earlier = self.changes(connection)
-        return (facts, earlier), options
+        return (facts, earlier, False), False
 
     @override
     def after(self, connection: Connection, note: Any, result: CursorResult[Any] | None) -> None:
-        facts, earlier = note
+        facts, earlier, may_be_script = note
         self.has_failed = result is None
+        if may_be_script and self.after_script is not None:
+            self.after_script(connection, sys.exception() if self.has_failed else None)
         if facts.may_write or facts.calls_function:
             self._has_done_more = True
         elif facts.kind is Kind.READ:
@@ -145,7 +158,8 @@ class Tracker(Observer):
         if result is None or facts.name in self._temporary_tables:
             is_change = False
         elif facts.kind is Kind.ROWS:
-            is_change = result.rowcount != 0
+            counts_only_last_batch = result.context.execute_style is ExecuteStyle.INSERTMANYVALUES
+            is_change = counts_only_last_batch or result.rowcount != 0
         else:  # MySQL has committed DDL by itself
             is_change = facts.kind is Kind.HIDDEN_ROWS or (facts.kind is Kind.SCHEMA and is_postgresql)
         self._writes += 1
@@ -168,12 +182,11 @@ class Tracker(Observer):
             self.forget_changes(connection, changes)
 
     def _note_result(self, connection: Connection, facts: Classified, result: CursorResult[Any]) -> None:
-        """Remember a result whose rows are still in the database. SQLite's sync driver always leaves them there."""
-        is_lazy = self._is_sqlite and not connection.dialect.is_async
-        # The driver counts the rows of RETURNING only when the last one is fetched.
-        if is_lazy and (facts.may_write or self.before_write is not None):
-            OpenCursor(result).fetch_rest(connection, is_write=facts.may_write)
-        elif is_lazy or result.context.execution_options.get("stream_results"):
+        """Remember a result whose rows are still in the database."""
+        # The driver counts the rows of RETURNING only when the last one is fetched. An error then undoes the write.
+        if self._is_lazy and (facts.may_write or self.before_write is not None):
+            OpenCursor(result).fetch_rest(connection, row_by_row=True, raises_at_once=facts.may_write)
+        elif self._is_lazy or result.context.execution_options.get("stream_results"):
             held = [known for known in self._open_results if known.cursor() is not None]
             self._open_results = (*held, _OpenResult(ref(OpenCursor(result)), connection.get_transaction()))
 

@@ -132,6 +132,13 @@ async def leave_stream(session, step):
 
 
 @awaited
+async def write_in_stream(session, step):
+    async for value in await session.stream_scalars(STREAMED_VALUES):
+        step.run.note_read(value)
+        await session.execute(insert(Row).values(**step.key, part=value))
+
+
+@awaited
 async def commit_in_stream(session, step):
     async for value in await session.stream_scalars(STREAMED_VALUES):
         step.run.note_read(value)

@@ -13,9 +13,9 @@ from tests.sessions.application import SHARED_PLACES, SHARED_RUN, Base, Row, sen
 from tests.support.databases import async_url, empty_database, for_worker
 
 FEATURES = {
-    "sqlite": {"BEGIN listener", "transactional DDL", "writing CTE"},
-    "turso": {"transactional DDL", "writing CTE"},
-    "postgresql": {"function", "transactional DDL", "writing CTE"},
+    "sqlite": {"BEGIN listener", "ON CONFLICT", "transactional DDL", "writing CTE"},
+    "turso": {"ON CONFLICT", "transactional DDL", "writing CTE"},
+    "postgresql": {"function", "ON CONFLICT", "transactional DDL", "writing CTE"},
     "mysql": set[str](),
 }
 """The features that operations and set-ups can need. With postgres_fdw, PostgreSQL also has a "foreign table"."""

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from sqlalchemy import Result, ScalarResult, delete, func, insert, select, text, update
+from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
@@ -89,6 +90,16 @@ def insert_row(session, step):
     session.execute(insert(Row).values(step.key))
 
 
+@operation(Kind.WRITE, needs="ON CONFLICT")
+def insert_rows_and_skip_one(session, step):
+    dialect = postgresql if session.get_bind().dialect.name == "postgresql" else sqlite
+    statement = dialect.insert(Row).on_conflict_do_nothing().returning(Row.part)
+    result = session.connection().execute(statement, [step.key | {"part": part} for part in (0, 1, 1)])
+    if dialect is postgresql:  # aiosqlite counts otherwise than the sync driver of the plain run
+        step.run.note_read(result.rowcount)
+    step.run.note_read(sorted(result.scalars()))
+
+
 @operation(Kind.WRITE)
 def insert_on_connection(session, step):
     session.connection().execute(insert(Row).values(step.key))
@@ -107,7 +118,7 @@ def change_object(session, step):
 
 @operation(Kind.WRITE, needs_row=True)
 def delete_row(session, step):
-    session.execute(delete(Row).filter_by(**step.key))
+    step.run.note_read(session.execute(delete(Row).filter_by(**step.key)).rowcount)
 
 
 @operation(Kind.WRITE, needs="function")
@@ -145,7 +156,7 @@ def send_on_commit(session, step):
 
 @operation(Kind.NO_ROW)
 def update_no_row(session, step):
-    session.execute(update(Row).filter_by(**step.key).values(note="changed"))
+    step.run.note_read(session.execute(update(Row).filter_by(**step.key).values(note="changed")).rowcount)
 
 
 @operation(Kind.NO_ROW)
@@ -315,6 +326,14 @@ def leave_stream(session, step):
     for row in session.scalars(STREAMED_ROWS):
         step.run.note_read(row.place)
         break
+
+
+@operation(Kind.WRITE)
+def write_in_stream(session, step):
+    """On MySQL, a plain session's statement ends its stream, so the plain run reads without `yield_per`."""
+    for value in session.scalars(SHARED_VALUES if step.run.is_plain else STREAMED_VALUES):
+        step.run.note_read(value)
+        session.execute(insert(Row).values(**step.key, part=value))
 
 
 @operation(Kind.READ, commits=True)

@@ -18,6 +18,7 @@ from tests.sessions.operations import (
     with_block_fails,
     with_block_reads,
     write_and_commit_in_stream,
+    write_in_stream,
 )
 from tests.sessions.setups import Setup
 from tests.sessions.steps import Operation, Program
@@ -32,7 +33,7 @@ IN_EACH_SETUP: list[Program] = [
     (insert_row, reset),
     (with_block_fails, close),
     (insert_row, commit_connection),
-    (write_and_commit_in_stream,),
+    (write_in_stream, write_and_commit_in_stream),
 ]
 """One program for each rule, which CI runs in each set-up."""
 

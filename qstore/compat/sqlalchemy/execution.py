@@ -22,7 +22,10 @@ class Observer:
         """Run a statement between `before` and `after`."""
         connection = self._connection()
         text = statement if isinstance(statement, str) else getattr(statement, "string", None)
-        note, options = self.before(connection, text, options)
+        note, needs_rowcount = self.before(connection, text, options)
+        # For an insert in batches, the option would change the count: it then includes the skipped rows.
+        if needs_rowcount and getattr(statement, "_insertmanyvalues", None) is None:
+            options = options.union({"preserve_rowcount": True})
         result = None
         try:
             execute = type(connection)._execute_context
@@ -31,8 +34,11 @@ class Observer:
         finally:
             self.after(connection, note, result)
 
-    def before(self, connection: Connection, statement: str | None, options: Any) -> tuple[Any, Any]:
-        """Return a note for `after`, and the execution options. The statement is None for an object of the driver."""
+    def before(self, connection: Connection, statement: str | None, options: Any) -> tuple[Any, bool]:
+        """Return a note for `after`, and whether that reads `rowcount`, which SQLAlchemy forgets after an INSERT.
+
+        The statement is None for an object of the driver.
+        """
         raise NotImplementedError
 
     def after(self, connection: Connection, note: Any, result: CursorResult[Any] | None) -> None:
@@ -71,17 +77,17 @@ class OpenCursor:
         self._is_closed = True
         self._cursor.close()
 
-    def fetch_rest(self, connection: Connection, *, is_write: bool = False) -> None:
+    def fetch_rest(self, connection: Connection, *, row_by_row: bool, raises_at_once: bool) -> None:
         """Move the remaining rows into memory, so that the result no longer needs its connection.
 
-        An error is raised when the caller reaches its row. If it has undone a write, or has ended the transaction on
-        PostgreSQL, it is raised at once.
+        Without `raises_at_once`, an error is raised when the caller has read the fetched rows. `row_by_row` keeps all
+        rows before an error, but is too slow if each fetch is a trip to a server or to another thread.
         """
         if self._is_closed:
             return
-        rest = _Rest(self._cursor, connection)
+        rest = _Rest(self._cursor, connection, row_by_row=row_by_row)
         self._cursor = rest
-        if rest.error is not None and (is_write or connection.dialect.name == "postgresql"):
+        if rest.error is not None and raises_at_once:
             connection._handle_dbapi_exception(rest.error, None, None, None, None)
 
 
@@ -91,13 +97,13 @@ class _Rest:
     error: Exception | None = None
     """The driver's error that follows the rows."""
 
-    def __init__(self, cursor: Any, connection: Connection) -> None:
+    def __init__(self, cursor: Any, connection: Connection, *, row_by_row: bool) -> None:
         self._cursor = cursor
         self.description = cursor.description
         rows: list[Any] = []
         try:
-            with closing(cursor):  # on a server, each fetch is a round trip
-                rows.extend(iter(cursor.fetchone, None) if connection.dialect.name == "sqlite" else cursor.fetchall())
+            with closing(cursor):
+                rows.extend(iter(cursor.fetchone, None) if row_by_row else cursor.fetchall())
         except connection.dialect.loaded_dbapi.Error as error:
             self.error = error
         self._rows = iter(rows)
