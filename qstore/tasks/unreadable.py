@@ -19,7 +19,7 @@ from qstore.calls.stored import StoredCall
 from qstore.errors import InvalidInput, QstoreError
 from qstore.localkv.keys import scan_after
 from qstore.stores import LOCALKV, TRANSPORT
-from qstore.tasks.binds import on_bind
+from qstore.tasks.binds import read_on_bind
 from qstore.tasks.defining.task import Catalog, Task
 from qstore.tasks.running.call import DetachedAttempt, RunningCall
 from qstore.tasks.sending.scheduling import TASK_NAMES
@@ -151,7 +151,7 @@ class StoredCallCheck(Catalog):
             report = Check(self, sync_bind, names).run()
             return [finding.entry for finding in report.findings]
 
-        return on_bind(bind, self.stores.naming, find)
+        return read_on_bind(bind, self.stores.naming, find)
 
 
 class Check:

@@ -136,6 +136,15 @@ def is_disconnect(error: BaseException) -> bool:
     return any(str(frame.f_globals.get("__name__")).startswith("sqlalchemy.pool.") for frame, _ in frames)
 
 
+def has_lost_connection(error: BaseException) -> bool:
+    """Whether a connection was open, and has broken. qstore's own error counts too, but no failure to connect."""
+    is_broken = any(
+        getattr(raised, "connection_invalidated", False) or mysql_code(raised) in MYSQL_DISCONNECTS
+        for raised in (error, error.__cause__ or error)
+    )
+    return is_broken and not has_failed_to_connect(error)
+
+
 def is_unreachable(error: BaseException) -> bool:
     """As `is_disconnect`, but not if a listener of the pool has failed, for example because it has found no tenant."""
     if mysql_code(error) is not None:

@@ -78,10 +78,13 @@ class PreparingBind:
         return hash(self._engine)
 
     def connect(self) -> Connection:
-        """Return a new, prepared connection."""
+        """Return a new, prepared connection. An error of the driver is raised as that of a statement would be."""
         connection = self._engine.connect()
         try:
-            self._prepare(connection)
+            try:
+                self._prepare(connection)
+            except connection.dialect.loaded_dbapi.Error as error:  # after a disconnect, this renews the whole pool
+                connection._handle_dbapi_exception(error, None, None, None, None)
         except BaseException:
             connection.close()
             raise

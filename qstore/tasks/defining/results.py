@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from qstore.backends.aio.binds import is_async
-from qstore.backends.binds import Bind
+from qstore.backends.binds import Bind, read_reconnecting
 from qstore.common.validation import Seconds, seconds
 from qstore.compat.sqlalchemy.greenlets import await_only
 from qstore.errors import CallFailed, InvalidInput, NoResult, NotFinished, short_repr
@@ -58,7 +58,7 @@ def _wait(task: Source, bind: Bind, call: AnyCall, wait: float, sleep: Callable[
     calls = task.tasks.calls_on(bind)
     ref = ref_of(call)
     while True:
-        status = calls.status(ref)
+        status = read_reconnecting([bind], lambda: calls.status(ref))
         if status is None:
             found = short_repr(ref)
             raise NoResult(f"the call {found} is unknown. It is not committed yet, or it has ended too long ago")

@@ -66,13 +66,18 @@ def test_a_batch_of_payloads_arrives_unchanged(engines, payloads):
 
 def test_the_rest_is_refused_and_the_engine_stays_sound(engines):
     engine, _ = engines
+
+    def send_in_autocommit():
+        with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
+            greet.send(connection)
+
     for entry in (
         lambda: tasks.worker(sessionmaker(engine)).drain(),
         lambda: tasks.worker(sessionmaker(engine)).run(),
         lambda: qstore.Worker(tasks.stores.transport(engine, name="ordered"), lambda message: None).drain(),
         lambda: tasks.find(engine),
         lambda: tasks.stores.localkv(engine).get("key"),
-        lambda: greet.send(engine.execution_options(isolation_level="AUTOCOMMIT")),
+        send_in_autocommit,
         lambda: qstore.open_view(engine),
     ):
         with pytest.raises(qstore.BackendUnsupported, match="found pg8000"):
