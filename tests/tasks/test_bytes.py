@@ -1,8 +1,11 @@
 """A parameter or a result of the type `bytes` takes any bytes."""
 
-from typing import Any
+import json
+from typing import Annotated, Any
 
 import pytest
+from annotated_types import MaxLen
+from pydantic import Base64Bytes, Field, PlainSerializer, StrictBytes, conbytes
 
 from qstore import InvalidInput, open_view, steps
 from tests.support.application import Application, only_sqlite
@@ -24,6 +27,62 @@ def test_utf8_is_stored_as_text_and_other_bytes_as_base64(app: Application, anno
 
     assert stored == [STORED_PNG, "é\0", "", '{"base64": "iVBORwA="}']
     assert app.calls == values
+
+
+SHAPES = [
+    (list[bytes], lambda part: [part]),
+    (list[bytes | None] | None, lambda part: [part, None]),
+    (dict[str, bytes], lambda part: {"base64": part}),
+    (dict[str, list[bytes]], lambda part: {"files": [part]}),
+    (tuple[bytes, ...], lambda part: (part, part)),
+    (list[tuple[str, bytes]], lambda part: [("name", part)]),
+    (Annotated[bytes, Field(min_length=1, max_length=5, description="a picture")], lambda part: part),
+    (Annotated[bytes, MaxLen(5), "a picture"] | None, lambda part: part),
+    (Annotated[bytes | None, Field(max_length=5)], lambda part: part),
+    (Annotated[list[bytes], Field(max_length=1)], lambda part: [part]),
+    (conbytes(max_length=5), lambda part: part),
+]
+"""Annotations, each with a function that puts bytes into a value of that type."""
+
+
+@only_sqlite
+def test_containers_and_annotated_lengths_take_any_bytes(app: Application) -> None:
+    for annotation, around in SHAPES:
+        task_of(app, annotation).send(app.engine, around(PNG))
+    app.drain()
+
+    assert app.calls == [around(PNG) for _, around in SHAPES]
+
+
+@only_sqlite
+def test_utf8_in_a_container_has_the_form_that_earlier_releases_write_and_read(app: Application) -> None:
+    for annotation, around in SHAPES:
+        task_of(app, annotation).send(app.engine, around("é".encode()))
+
+    stored = [message.payload["data"]["value"] for message in app.waiting()]
+    app.drain()
+
+    assert stored == json.loads(json.dumps([around("é") for _, around in SHAPES]))
+    assert app.calls == [around("é".encode()) for _, around in SHAPES]
+
+
+@only_sqlite
+def test_a_length_still_limits_the_bytes(app: Application) -> None:
+    with pytest.raises(InvalidInput, match="at most 4 bytes"):
+        task_of(app, list[Annotated[bytes, Field(max_length=4)]]).send(app.engine, [PNG])
+    with pytest.raises(InvalidInput, match="at most 4"):
+        task_of(app, Annotated[bytes | None, Field(max_length=4)]).send(app.engine, PNG)
+
+
+@only_sqlite
+def test_other_annotated_bytes_keep_their_own_form(app: Application) -> None:
+    as_text = Annotated[bytes, Field(max_length=9), PlainSerializer(lambda value: value.decode(), when_used="json")]
+    task_of(app, list[Base64Bytes]).send(app.engine, [b"aGVsbG8="])
+    for annotation in (StrictBytes, Annotated[bytes, Field(strict=True)], as_text):
+        with pytest.raises(InvalidInput):
+            task_of(app, annotation).send(app.engine, PNG)
+
+    assert [message.payload["data"]["value"] for message in app.waiting()] == [["YUdWc2JHOD0="]]
 
 
 @only_sqlite
@@ -70,6 +129,15 @@ def test_the_results_of_a_task_and_of_a_replayed_step_can_be_any_bytes(app: Appl
 
     assert app.calls == ["render"]
     assert thumbnail.result(app.engine, call) == PNG
+
+
+@only_sqlite
+def test_a_filter_finds_a_call_by_a_list_of_any_bytes(app: Application) -> None:
+    task = task_of(app, list[bytes])
+    call = task.send(app.engine, [PNG])
+    task.send(app.engine, [b"\xff"])
+
+    assert [found.ref for found in app.tasks.find(app.engine, arguments={"value": [PNG]})] == [call.ref]
 
 
 @only_sqlite
