@@ -135,6 +135,26 @@ def test_variable_arguments_methods_and_generators_are_refused(app: Application)
 
 
 @no_statements
+def test_the_error_says_what_was_passed_in_place_of_a_function(app: Application) -> None:
+    class Mailer:
+        def __call__(self, number: int) -> None: ...
+
+        @staticmethod
+        def check(number: int) -> None: ...
+
+    refused: list[tuple[Any, str]] = [
+        (Mailer(), "a callable object of the type .*Mailer"),
+        (Mailer().__call__, "the bound method .*Mailer.__call__"),
+        (Mailer.check, "the method .*Mailer.check"),
+        (Mailer, "the class .*Mailer"),
+        ("name", "a value of the type str"),
+    ]
+    for function, found in refused:
+        with pytest.raises(InvalidInput, match=f"expected a plain function, found {found}. Define a function"):
+            app.tasks.task(function)
+
+
+@no_statements
 def test_a_lambda_in_a_comprehension_is_no_method(app: Application) -> None:
     functions = [*((lambda region=each: region) for each in "ab"), *[(lambda region=each: region) for each in "cd"]]
     made = [app.tasks.task(name=f"report {number}")(function) for number, function in enumerate(functions)]
