@@ -17,6 +17,7 @@ from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores, SyncQueue
 from qstore.queues.internals import internals
 from qstore.transport import TransportRepository
+from qstore.worker.claim_bytes import next_count
 from qstore.worker.message import Message
 
 PARKED_FOR = (12 * 3600.0, 24 * 3600.0)
@@ -72,6 +73,8 @@ class Backlog:
     def _park_batches(self, stores: CallStores, concerns: Concerns, rows_for: RowsFor) -> None:
         """Park the next messages of the queue, in batches, as long as half of a batch belongs to the backlog.
 
+        A batch of large messages is the last one, because one transaction has all batches.
+
         This does not lock the key of a limit: on PostgreSQL, a claim can wait for a worker that has locked its message
         and wants that lock.
         """
@@ -100,7 +103,8 @@ class Backlog:
                 internals(queue).postpone_many([ready[call] for call in rows])
                 forget_postponements(stores, list(rows))
                 self._write_rows(stores, rows, seconds)
-            if 2 * len(rows) < count:
+            is_next_too_large = bool(claimed) and next_count(count, claimed) < 2 * count
+            if 2 * len(rows) < count or is_next_too_large:
                 break
             count *= 2
         for received in others:
