@@ -1,5 +1,8 @@
 """A call in an ordinary queue can have 2 MiB."""
 
+import threading
+from unittest.mock import Mock
+
 import pytest
 from sqlalchemy import MetaData
 from sqlalchemy.orm import Session
@@ -7,7 +10,9 @@ from sqlalchemy.orm import Session
 import qstore
 from qstore.calls.schedules.keys import ScheduleId
 from qstore.calls.schedules.running import run_now
-from tests.support.application import Application, Note, message, only_sqlite
+from qstore.calls.stored import StoredCall
+from qstore.tasks.running import backlog
+from tests.support.application import BOTH_KINDS, Application, Note, message, only_sqlite
 
 pytestmark = pytest.mark.slow
 
@@ -81,3 +86,48 @@ def test_a_tool_runs_a_schedule_with_a_large_argument(app: Application) -> None:
         run_now(app.engine, queue, ScheduleId("record", "ada"))
 
     assert len(app.waiting()) == 1
+
+
+@only_sqlite
+def test_large_calls_fill_all_threads(app: Application, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("qstore.worker.claim_bytes.CLAIM_BYTES", 1)
+    together = threading.Barrier(4, timeout=60)
+
+    @app.task()
+    def upload() -> None:
+        together.wait()
+
+    upload.send_many(app.engine, [{}] * 8)
+    assert app.drain(concurrency=4) == 8
+    assert not together.broken
+
+
+@only_sqlite
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_a_prefetched_call_is_not_parsed_before_its_turn(
+    app: Application, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.Claiming._batch_size", lambda _: 5)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.LONGEST_WAIT", 1000)
+    parse = Mock(wraps=StoredCall.of)
+
+    @app.task(queue=queue, **({"group": "number"} if queue == "orders" else {}))
+    def count_parsed(number: int) -> None:
+        app.calls.append(parse.call_count)
+
+    count_parsed.send_many(app.engine, [{"number": number} for number in range(3)])
+    monkeypatch.setattr(StoredCall, "of", parse)
+    app.drain()
+
+    assert app.calls == [1, 2, 3]
+
+
+@only_sqlite
+def test_a_backlog_of_large_calls_is_parked_in_small_claims(app: Application, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("qstore.worker.claim_bytes.CLAIM_BYTES", 1)
+    claim = Mock(wraps=backlog._claim)
+    monkeypatch.setattr(backlog, "_claim", claim)
+    app.recorder(limit=qstore.Limit(rate=1, period=3600)).send_many(app.engine, [{}] * 20)
+    app.drain()
+
+    assert {call.args[1] for call in claim.call_args_list} == {backlog.FIRST_BATCH}

@@ -9,7 +9,6 @@ from sqlalchemy import Engine
 from qstore.calls.capping import Cap
 from qstore.calls.origins import BATCH, Origins
 from qstore.calls.pruning import Records
-from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localkv.keys import sweep
@@ -99,14 +98,12 @@ class TaskHandler(Handler):
     @override
     def job_for(self, message: Message, policy: RetryPolicy, engine: Engine) -> CallJob:
         """Return the job for a claimed message. The calls of one task share a cached `TaskPlan`."""
-        columns = {"group": message.group, "attempts": message.attempt, "enqueued_at": message.enqueued_at}
-        stored = StoredCall.of(self.queue, message.id, message.payload, **columns)
-        task = None if stored is None else self.tasks.lookup(stored.task)
+        task = None if message.kind is None else self.tasks.lookup(message.kind)
         plan = self._plans.get(task)
         if plan is None or plan.worker_policy is not policy:  # with `options_for`, each message can have another policy
             plan = TaskPlan(task, policy, is_async=self._shared.is_async)
             self._plans[task] = plan
-        return CallJob(self._shared, plan, message, stored, engine)
+        return CallJob(self._shared, plan, message, engine)
 
 
 def _prune(stores: CallStores, cap: Cap, join: Join) -> int:
