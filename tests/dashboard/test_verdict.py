@@ -10,6 +10,7 @@ import qstore
 from qstore.activity.records import Presence, RunningMessage, Total
 from qstore.dashboard.pages import PAGES
 from qstore.dashboard.request_context import Checkup, RequestContext
+from qstore.explore.doctor import examine
 from qstore.tasks.schedules.in_code import Ticker
 from tests.support.application import BOTH_KINDS
 from tests.support.dashboard_pages import Html
@@ -30,11 +31,11 @@ class Site:
         metadata.create_all(engine)
         self.activity = qstore.ActivityRepository(engine, naming=self.tasks.stores.naming)
 
-    def send(self, queue):
-        self.charge[queue].options(group="ada" if queue == "orders" else None).send(self.engine)
+    def send(self, queue, group="ada"):
+        self.charge[queue].options(group=group if queue == "orders" else None).send(self.engine)
 
-    def heartbeat(self, *running):
-        self.activity.note_worker(Presence("w", list(BOTH_KINDS), 600, "1.0", messages=list(running)))
+    def heartbeat(self, *running, uptime=600):
+        self.activity.note_worker(Presence("w", list(BOTH_KINDS), uptime, "1.0", messages=list(running)))
 
     def overview(self, age=0):
         with qstore.open_view(self.engine) as view:
@@ -64,6 +65,26 @@ def test_a_call_that_an_idle_worker_does_not_start_is_a_problem(site, queue):
     assert "starts none, although it is alive and idle" in site.overview()
 
     site.activity.add_totals([Total(queue, "other", succeeded=1)])
+    assert "All is well" in site.overview()
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_a_worker_that_has_just_started_is_not_idle(site, queue):
+    site.send(queue)
+    site.heartbeat(uptime=0.2)
+    assert "All is well" in site.overview()
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_a_worker_that_has_started_a_call_since_its_heartbeat_is_not_idle(site, queue):
+    site.send(queue)
+    site.send(queue, group="bob")
+    site.heartbeat()
+    repository = site.tasks.repository(site.engine, queue)
+    if queue == "orders":
+        repository.claim("w", 3600)
+    else:
+        repository.receive(visibility_timeout=3600)
     assert "All is well" in site.overview()
 
 
@@ -123,8 +144,37 @@ def test_the_pause_of_a_task_shows_before_doctor_runs_again(site):
     assert "The task 'charge default' is paused" in site.overview()
 
 
-def test_the_calls_of_a_paused_queue_need_no_worker(site):
-    site.send("default")
-    site.tasks.repository(site.engine, "default").pause()
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_a_pause_does_not_hide_that_a_queue_has_no_worker(site, queue):
+    site.send(queue)
+    site.tasks.repository(site.engine, queue).pause()
+    page = site.overview()
+    assert "2 things need attention" in page
+    assert "The queue is paused" in page
+    assert "No worker has been seen for this queue" in page
+
+    site.heartbeat()
     assert "1 thing needs attention" in site.overview()
-    assert "The queue is paused" in site.overview()
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_doctor_names_both_a_pause_and_the_lack_of_a_worker(site, queue):
+    site.send(queue)
+    site.tasks.repository(site.engine, queue).pause()
+    assert [problem.kind for problem in examine(site.engine) if problem.queue] == ["paused", "no worker"]
+
+    site.heartbeat()
+    assert [problem.kind for problem in examine(site.engine) if problem.queue] == ["paused"]
+
+
+@pytest.mark.parametrize("paused", ["queue", "task"])
+def test_explain_names_both_a_pause_and_the_lack_of_a_worker(site, paused):
+    site.send("default")
+    if paused == "queue":
+        site.tasks.repository(site.engine, "default").pause()
+    else:
+        site.tasks.pause(site.engine, site.charge["default"])
+    with qstore.open_view(site.engine) as view:
+        sentence = view.explain("default:1").sentence
+    assert "is paused" in sentence
+    assert "No worker has been seen" in sentence

@@ -12,6 +12,7 @@ from qstore.explore.rules.records import Facts, Inquiry, Problem
 QUICK: tuple[Callable[[Facts], Iterator[Problem]], ...] = (
     messages.dead_letters,
     workers.paused,
+    workers.absent_during_pause,
     workers.old_backlog,
     workers.killed,
     messages.failures,

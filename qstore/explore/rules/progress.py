@@ -25,7 +25,7 @@ def with_progress(
 
     `last_minute`: the start of the last minute in which an attempt has ended.
     """
-    if not (facts.terms.are_calls and facts.has_activity) or facts.pause:
+    if not (facts.terms.are_calls and facts.has_activity):
         return list(problems)
     if facts.alive:
         stalled = list(_stalled(facts, browse, last_minute))
@@ -58,6 +58,8 @@ def _has_schedules(facts: Facts) -> bool:
 
 def _stalled(facts: Facts, browse: Browse, last_minute: datetime | None) -> Iterator[Problem]:
     """Report a call that has been ready for a minute, in which the queue has started none."""
+    if facts.pause:
+        return
     name = facts.place.name
     running = [message for worker in facts.alive for message in worker["messages"]]
     has_started = any(message["queue"] == name and facts.since(message["started_at"]) < MINUTE for message in running)
@@ -70,10 +72,21 @@ def _stalled(facts: Facts, browse: Browse, last_minute: datetime | None) -> Iter
     ready = f"a call has been ready for {format_duration(waited)}"
     if all(worker["messages"] for worker in facts.alive):
         yield Problem("busy", f"{ready}, because all threads are busy", MORE_THREADS, is_hint=True, queue=name)
-    else:
+    elif _has_idle_worker(facts):
         what = f"{ready}, and the queue's worker starts none, although it is alive and idle"
         advice = "look for an error in its log, and for an open transaction that has changed the call"
         yield Problem("stalled", what, advice, queue=name)
+
+
+def _has_idle_worker(facts: Facts) -> bool:
+    """Whether a worker runs no call, and has had a minute to start one.
+
+    A heartbeat can be seconds old. If more calls are in flight than the heartbeats list, some have started since.
+    """
+    listed = sum(message["queue"] == facts.place.name for worker in facts.alive for message in worker["messages"])
+    if facts.counts.in_flight.value > listed:
+        return False
+    return any(not worker["messages"] and facts.since(worker["started_at"]) >= MINUTE for worker in facts.alive)
 
 
 def _longest_wait(facts: Facts, browse: Browse) -> float:
