@@ -8,6 +8,7 @@ from sqlalchemy import MetaData
 from sqlalchemy.orm import sessionmaker
 
 import qstore
+from qstore.explore.doctor import examine
 from tests.support.dashboard_pages import browsing
 from tests.support.databases import for_worker
 from tests.support.marks import MYSQL, POSTGRESQL
@@ -81,6 +82,63 @@ def test_the_oldest_call_is_first_in_line_after_a_pause_of_its_task(empty_engine
     with qstore.open_view(empty_engine) as view:
         [row] = view.activity.limits()
     assert row["first_call"] == oldest.ref
+
+
+@pytest.mark.parametrize("empty_engine", ["sqlite", POSTGRESQL, MYSQL], indirect=True)
+def test_no_call_of_a_paused_task_waits_under_a_key(empty_engine):
+    gateway = Gateway(empty_engine)
+    gateway.use_up("ada", "bob", "eve")
+    gateway.send(gateway.mail, "ada")
+    gateway.send(gateway.mail, "bob")
+    gateway.send(gateway.text, "eve")
+    gateway.worker.drain()
+
+    gateway.tasks.pause(empty_engine, gateway.mail)
+    gateway.send(gateway.mail, "bob")
+    gateway.worker.drain()
+
+    with browsing(empty_engine) as visit:
+        assert customers_on(visit("limits")) == ["eve"]
+    with qstore.open_view(empty_engine) as view:
+        assert [row["key"] for row in view.activity.limits()] == ["eve"]
+        assert view.browse.counts("default")[0].limited.value == 1
+
+
+@pytest.mark.parametrize("empty_engine", ["sqlite", POSTGRESQL, MYSQL], indirect=True)
+def test_a_woken_call_stays_in_line_while_its_queue_is_paused(empty_engine):
+    gateway = Gateway(empty_engine)
+    gateway.use_up("ada")
+    cancelled, first, _ = [gateway.send(gateway.mail, "ada") for _ in range(3)]
+    gateway.worker.drain()
+    gateway.tasks.repository(empty_engine, "default").pause()
+
+    gateway.execute(f"UPDATE qstore_activity_parked SET until = 1 WHERE message_id <= {first.id}")
+    gateway.tasks.cancel(empty_engine, cancelled.ref)
+
+    with qstore.open_view(empty_engine) as view:
+        [row] = view.activity.limits()
+        [counts] = view.browse.counts("default")
+    assert row["waiting"] == 2
+    assert row["first_call"] == first.ref
+    assert counts.limited.value == 1
+
+
+@on_sqlite
+@pytest.mark.parametrize("paused", ["queue", "task"])
+def test_doctor_does_not_blame_a_limit_for_a_pause(empty_engine, paused):
+    gateway = Gateway(empty_engine)
+    gateway.use_up("ada")
+    gateway.send(gateway.mail, "ada")
+    gateway.worker.drain()
+    gateway.execute("UPDATE qstore_activity_parked SET witness = witness - 7200000")
+    assert "limit" in [problem.kind for problem in examine(empty_engine)]
+
+    if paused == "queue":
+        gateway.tasks.repository(empty_engine, "default").pause()
+    else:
+        gateway.tasks.pause(empty_engine, gateway.mail)
+
+    assert "limit" not in [problem.kind for problem in examine(empty_engine)]
 
 
 @on_sqlite

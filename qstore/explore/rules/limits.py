@@ -46,9 +46,10 @@ def _without_worker(facts: Facts, records: list[Record]) -> Iterator[Problem]:
 
 
 def _only_needs_worker(facts: Facts) -> bool:
-    is_reported_or_served = facts.counts.backlog.value or facts.pause or facts.alive
+    is_reported_or_served = facts.counts.backlog.value or facts.alive
     return _has_limited_calls(facts) and not is_reported_or_served
 
 
 def _has_limited_calls(facts: Facts) -> bool:
-    return bool(facts.counts.limited.value)
+    """Whether calls wait for a limit, and not for the end of their queue's pause."""
+    return bool(facts.counts.limited.value) and not facts.pause
