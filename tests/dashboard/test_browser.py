@@ -292,14 +292,6 @@ def test_the_boxes_stay_ticked_on_the_way_back_from_a_confirmation(page: Page, a
     expect(page.get_by_role("checkbox", name="Tick", checked=True)).to_have_value("mails:3")
 
 
-def test_the_button_of_a_bulk_retry_follows_the_typed_step(page: Page, shop: Engine) -> None:
-    page.goto(urljoin(page.url, "confirm?action=retry&state=dead"))
-    page.get_by_label("From the step").fill("reserve")
-    button(page, "Check this step").click()
-    expect(page.get_by_text("A retry from this step leaves 4 calls dead")).to_be_visible()
-    assert mails(shop) == ([], [1, 2, 3, 4])
-
-
 def test_a_refresh_drops_the_banner(page: Page, shop: Engine) -> None:
     page.goto(urljoin(page.url, "queue?name=mails"))
     button(page, "Pause").click()

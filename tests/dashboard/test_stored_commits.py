@@ -95,7 +95,7 @@ def test_of_twenty_dead_calls_only_the_ten_without_commits_are_retried(engine):
         confirmation = Html(client.get(dead_letters.link("Retry all")).text)
         assert "Retry 20 dead calls" in confirmation.text
         assert "Retry only the other 10" in confirmation.text
-        _, only_others = confirmation.forms
+        [only_others] = confirmation.forms
         assert "Retried 10 calls." in client.post(only_others).text
     assert refs(engine, state="queued") == others
 
@@ -130,6 +130,41 @@ def test_each_list_filters_and_marks_the_calls(engine, pair):
             assert f"{other} dead charge" in confirmation
             assert "Retry only the other call" in confirmation
         assert "only the other" not in visit("confirm?action=retry&stored_commits=yes").text
+
+
+def test_a_retry_of_calls_without_steps_asks_for_no_step(engine, pair):
+    with browsing(engine) as visit:
+        assert "From the step" not in visit("confirm?action=retry&state=dead").text
+
+
+def test_a_retry_from_a_step_names_the_commits_from_before_the_task_had_steps(engine, pair):
+    newer = qstore.Tasks(MetaData())
+
+    @newer.task(name="charge", max_attempts=1, atomic=False)
+    def charge_in_steps(commits: bool, error: str = "", note: str = "") -> None:
+        qstore.steps.run("reserve", int)
+        raise OSError(error)
+
+    tasks.retry_all(engine, state="dead")
+    newer.worker(sessionmaker(engine)).drain()
+    with browsing(engine) as visit:
+        confirmation = visit("confirm?action=retry&state=dead&from_step=reserve")
+        assert "Retry only the other call from “reserve”" in confirmation.text
+        visit(confirmation.forms[0], "POST")
+    assert refs(engine, state="dead") == {pair[0]}
+
+
+def test_the_confirmations_of_cancel_and_delete_name_the_calls_that_have_committed(engine, pair):
+    committed, _ = pair
+    warning = "1 call has committed, and a {} does not roll that back: " + committed
+    with browsing(engine) as visit:
+        for query in ("cancel&state=dead", "cancel-dead&queue=default", "cancel&queue=default&id=1"):
+            assert warning.format("cancellation") in visit(f"confirm?action={query}").text
+        assert warning.format("deletion") in visit("confirm?action=delete-dead&queue=default").text
+        assert "dead has committed" in visit("confirm?action=delete-dead&queue=default&id=1").text
+        assert "has committed" not in visit("confirm?action=cancel&queue=default&id=2").text
+        tasks.retry(engine, committed)
+        assert warning.format("deletion") in visit("confirm?action=delete&queue=default&id=1").text
 
 
 def test_the_lack_of_commits_alone_is_no_condition_for_a_bulk_action(engine, pair):

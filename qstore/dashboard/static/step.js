@@ -1,11 +1,16 @@
-// Names what the button of a bulk retry does. After a change of the step, it leads to another confirmation.
+// Names what the form of a bulk retry does. After a change of the step, it only leads to another confirmation.
 "use strict";
 
 const field = document.getElementById("field-step");
-const button = field.form.querySelector("button");
+const [button, retryAll] = field.form.querySelectorAll("button");
 const label = button.textContent;
 
-field.addEventListener("input", () => {
+function nameButtons() {
+  const isConfirmed = field.value === field.defaultValue;
   const otherwise = field.value ? "Check this step" : "Check a plain retry";
-  button.textContent = field.value === field.defaultValue ? label : otherwise;
-});
+  button.textContent = isConfirmed ? label : otherwise;
+  if (retryAll) retryAll.hidden = !isConfirmed;
+}
+
+field.addEventListener("input", nameButtons);
+addEventListener("pageshow", nameButtons); // the browser's Back restores a typed step
