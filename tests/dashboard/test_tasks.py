@@ -103,3 +103,12 @@ def test_a_retried_dead_call_has_waited_once(empty_engine):
         page = visit("task?name=a")
     assert "Mean wait2 h 0 min Longest wait3 h 0 min" in page.text
     assert "of 2 calls" in page.text
+
+
+def test_the_failures_of_a_task_include_those_that_a_killed_worker_has_not_added_to_the_totals(shop):
+    shop.add_failures(3, "The worker ended")
+    with browsing(shop.engine) as visit:
+        assert "Failed3 " in visit("task?name=welcome").text
+        shop.activity.add_totals([Total("mails", "welcome", failed=2, total_duration=8, longest_duration=4)])
+        assert "Failed3 Mean duration4" in visit("task?name=welcome").text
+        assert ["failures?kind=welcome", "3"] in visit("tasks").links
