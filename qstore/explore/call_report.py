@@ -51,7 +51,7 @@ class Relation(NamedTuple):
     @property
     def heading(self) -> str:
         """The title, with the numbers if some calls are left out."""
-        part = f" ({len(self.calls)} of {self.total:,}{'+' * self.is_capped})"
+        part = f" ({len(self.calls)} of {self.total:,}{'+' * self.is_capped} shown)"
         return self.title + part * (self.total > len(self.calls))
 
 

@@ -101,6 +101,12 @@ def test_a_chain_through_a_group_and_a_workflow_leads_to_the_dead_call(engine):
             assert "Call default:2 dead" in get(page.link("default:2")).text
 
 
+def test_a_long_list_of_dependencies_says_how_many_it_shows(engine):
+    waiting = mail.options(after=mail.send_many(engine, [{}] * 21)).send(engine)
+    with browsing(engine) as visit:
+        assert "Waits for (20 of 21 shown)" in visit(f"call?ref={waiting.ref}").text
+
+
 def test_only_unfinished_dependencies_hold_a_call_back(engine):
     done, dead, late = mail.send(engine), charge.send(engine), mail.options(delay=3600).send(engine)
     strict = mail.options(after=[done, dead, late]).send(engine)
