@@ -19,6 +19,10 @@ from qstore.write_session import in_own_transaction
 _CHANGES = {"pause": StoredSchedules.pause, "resume": StoredSchedules.resume, "remove": StoredSchedules.remove}
 
 
+class UnknownSchedule(InvalidInput):
+    """No schedule has this name or key."""
+
+
 def in_code(view: View, task: str | None, prefix: str) -> list[dict[str, Any]]:
     """Return the schedules in code that match a search. Their names take the place of keys."""
     return [it for it in view.browse.schedules() if task in (None, it["task"]) and it["name"].startswith(prefix)]
@@ -55,7 +59,7 @@ class Operator:
             name = found[1].queue if found else None
         if name is None:
             expected = "in code, or a key with --task" if task is None else f"of the task {short_repr(task)}"
-            raise InvalidInput("schedule", f"expected a schedule {expected}, found none for {short_repr(key)}")
+            raise UnknownSchedule("schedule", f"expected a schedule {expected}, found none for {short_repr(key)}")
         queue = next((each for each in self._queues if name in (each.name, each.queue)), None)
         if queue is None:
             raise InvalidInput("schedule", f"expected its queue {short_repr(name)}, found none. Wait for its next tick")
@@ -79,7 +83,7 @@ class Operator:
                     f"No worker has stored a schedule in code with the name {short_repr(key)}. If it is new, start a"
                     " worker first, or use tasks.pause_schedule"
                 )
-                raise InvalidInput("--task", f"expected the task of the key, found none. {unknown}")
+                raise UnknownSchedule("--task", f"expected the task of the key, found none. {unknown}")
             return has_changed
 
         return in_own_transaction(self._localkv.engine, self._localkv.mount, work)

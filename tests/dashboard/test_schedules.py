@@ -60,14 +60,18 @@ def test_buttons_run_pause_resume_and_remove(app):
         assert "Removed the schedule" in visit(visit(page.link("Remove")).forms[0], "POST").text
         assert len(keys_without_forms(app)) == 8
         visit(page.link("Remove"), status=404)
-        visit(run.replace("token=", "token=other"), "POST", status=400)
+        assert "Nothing was changed" in visit(run.replace("token=", "token=other"), "POST").text
 
 
 def test_a_schedule_in_code_can_be_removed(empty_engine):
     app = Reports(empty_engine, with_backup=True).store_backup()
     with browsing(empty_engine) as visit:
-        question = visit(visit("schedules").link("Remove"))
+        page = visit("schedules")
+        question = visit(page.link("Remove"))
         assert "No schedule has been seen" in visit(question.forms[0], "POST").text
+        run, pause = page.forms
+        assert "Nothing was changed" in visit(run, "POST").text
+        assert "Nothing was changed" in visit(pause, "POST").text
     assert keys_without_forms(app) == []
 
 

@@ -6,7 +6,7 @@ from qstore.dashboard.pages.schedules import require_keys
 from qstore.dashboard.source import Reachable, writing_to
 from qstore.explore import View
 from qstore.explore.rows.task_queues import call_stores
-from qstore.explore.schedules import Operator
+from qstore.explore.schedules import Operator, UnknownSchedule
 
 
 def change_schedule(form: Form, view: View, target: Reachable) -> Changed:
@@ -17,6 +17,9 @@ def change_schedule(form: Form, view: View, target: Reachable) -> Changed:
         require_keys(show_payloads=form.show_payloads)
     with writing_to(call_stores(view.places), target) as places:
         operator = Operator(view, places, form.fields.get("store"))
-        if form.name == "run":
-            return Changed(1, call=operator.run(task, key))
-        return Changed(int(operator.change(form.name.removesuffix("-schedule"), task, key)))
+        try:
+            if form.name == "run":
+                return Changed(1, call=operator.run(task, key))
+            return Changed(int(operator.change(form.name.removesuffix("-schedule"), task, key)))
+        except UnknownSchedule:  # it was removed after the page was loaded
+            return Changed(0)
