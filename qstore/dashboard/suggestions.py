@@ -12,8 +12,8 @@ from typing import NamedTuple
 from qstore.calls.filter import CallFilter
 from qstore.calls.reading import CallReader
 from qstore.calls.records import CallPage
+from qstore.common.masking import is_secret
 from qstore.dashboard.call_search import call_filter, search_for, task_and_values, with_argument, with_task
-from qstore.dashboard.masking import is_secret
 from qstore.errors import InvalidInput
 
 MOST_SIMILAR = 8
@@ -36,6 +36,15 @@ class Suggestions(NamedTuple):
     is_error_name: bool
 
 
+class ArgumentSearches(NamedTuple):
+    """Searches with the name of an argument, for a search that lacks that name."""
+
+    found: Mapping[str, dict[str, str]]
+    """The conditions of each search that can find a call, by its text."""
+    is_cut: bool = False
+    """Whether the time has run out before each task was tried."""
+
+
 def suggestions_for(task: str, conditions: Mapping[str, str], names: Sequence[str]) -> Suggestions:
     """Return the suggestions for a search with these `conditions`. `names`: those of the known tasks."""
     if task in names or len(task) > LONGEST_COMPARED:
@@ -46,8 +55,8 @@ def suggestions_for(task: str, conditions: Mapping[str, str], names: Sequence[st
 
 def argument_searches(
     reader: CallReader, conditions: Mapping[str, str], names: Sequence[str], now: datetime, seconds: float
-) -> dict[str, dict[str, str]]:
-    """For a search such as `charge 17`, return the searches with the name of an argument that find a call, by text.
+) -> ArgumentSearches:
+    """For a search such as `charge 17`, return the searches with the name of an argument that find a call.
 
     It tries the arguments of the newest call of each similar task. A number counts before other words. Without a task,
     it is tried for each argument that is a number.
@@ -55,7 +64,7 @@ def argument_searches(
     task, values = task_and_values(conditions)
     numbers = [value.removeprefix("#") for value in values if value.removeprefix("#").isdigit()]
     if not values or len(task or "") > LONGEST_COMPARED:
-        return {}
+        return ArgumentSearches({})
     if task is not None:
         tasks = [task] if task in names else _similar(task, names) or [task]
     else:
@@ -79,16 +88,21 @@ def argument_searches(
         return len(tasks) == 1 or may_find({"search": search_for(argument, value)})
 
     searches: dict[str, dict[str, str]] = {}
+    is_cut = False
     for name in tasks:
-        if time.monotonic() >= deadline or len(searches) >= MOST_SIMILAR:
+        if len(searches) >= MOST_SIMILAR:
             break
-        for call in newest(CallFilter(task=name)).calls:
+        examples = None if time.monotonic() >= deadline else newest(CallFilter(task=name))
+        is_cut = examples is None or (examples.is_cut and not examples.calls)
+        if examples is None or is_cut:
+            break
+        for call in examples.calls:
             for argument, example in (call.arguments or {}).items():
                 search = with_argument(conditions, name, argument, value)
                 can_fit = not is_secret(argument) and (task is not None or str(example).isdigit())
                 if can_fit and search != conditions and any_call_has(argument) and may_find(search):
                     searches[f"{name} {search_for(argument, value)}"] = search
-    return dict(islice(searches.items(), MOST_SIMILAR))
+    return ArgumentSearches(dict(islice(searches.items(), MOST_SIMILAR)), is_cut)
 
 
 def _similar(text: str, names: Sequence[str]) -> list[str]:
