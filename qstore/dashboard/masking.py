@@ -1,21 +1,21 @@
-"""Masks the texts of fields that are named like a secret. Each page passes stored JSON through `masked`."""
+"""Masks the texts of fields that are named like a secret, and the secrets in URLs.
+
+Each page passes stored JSON through `masked`.
+"""
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
-MASK = "********"
+from qstore.common.masking import MASK, is_secret, without_url_secrets
 
-_SECRET_NAME = re.compile(
-    r"""
-    pass_?(word|wd|phrase|code) | secret(?!ar) | token(?!i[sz]) | authorization | cookie | credential | signature
-    | (api|access|private|signing|encryption|session)_?key | session_?id
-    | (^|_)(auth|bearer|dsn|jwt|otp|pass|pwd)(_|$)
-    """,
-    re.VERBOSE,
-)
+LONGEST_PLAIN_PART = 16
+"""A longer part of a web address is masked if it has a digit or a capital, as a random token has."""
 
-_BETWEEN_WORDS = re.compile(r"[\W_]+|(?<=[a-z0-9])(?=[A-Z])")
+_WEB_ADDRESS = re.compile(r"""(?P<site>https?://[^\s"'<>/?#]*+)(?P<rest>[^\s"'<>]*+)""", re.IGNORECASE)
+_PART = re.compile(r"(?<==)[^&#]+|[^/?#&;=]+")
+"""Matches the value of a parameter, or any other part behind the host."""
+_DIGIT_OR_CAPITAL = re.compile("[0-9A-Z]")
 
 _TOKEN = re.compile(r'(?P<text>"(?:[^"\\]++|\\.?)*+"?)(?P<colon>\s*+:)?|[{}\[\],]', re.DOTALL)
 """Matches the punctuation of JSON, or a text, which can be cut off. A text with a colon is the name of a field."""
@@ -26,30 +26,63 @@ _UNIQUE_KEY = '"qstore:unique:'
 _JSON_IN_TEXT = ('"{', '"[')
 
 
-def is_secret(name: str) -> bool:
-    """Whether a name such as `reset_token`, `apiKey` or `X-Api-Key` suggests a secret."""
-    return _SECRET_NAME.search(_BETWEEN_WORDS.sub("_", name).lower()) is not None
+def masked(text: str, name: str = "", *, is_cut: bool = False) -> str:
+    """Return JSON without the texts in or below fields with a secret's name, and without the secrets in its URLs.
 
-
-def masked(text: str, name: str = "") -> str:
-    """Return JSON without the texts in or below fields with a secret's name. All else, such as numbers, stays as it is.
-
-    The JSON can be cut off. `name`: what the whole JSON is the value of, such as an argument or a step.
+    All else, such as numbers, stays as it is. The text can also be no JSON. `name`: what the whole JSON is the value
+    of, such as an argument or a step. `is_cut`: whether the text is only the start of the stored one.
     """
-    parts = []
-    position = 0
-    for value, is_masked in _values(text, name):
-        parts.append(text[position : value.start()])
-        parts.append(f'"{MASK}"' if is_masked else _with_inner_json_masked(value[0]))
-        position = value.end()
-    return "".join(parts) + text[position:]
+    return _masked_json(_without_cut_part(text) if is_cut else text, name, _masked_text)
+
+
+def _masked_text(text: str) -> str:
+    """Return a plain text without the secrets in its URLs."""
+    if "=" not in text and "://" not in text:  # most texts, and the punctuation of JSON
+        return text
+    return _WEB_ADDRESS.sub(_without_random_parts, without_url_secrets(text))
+
+
+def has_masked_field(text: str, name: str = "") -> bool:
+    """Whether `masked` hides a whole text of some JSON, and not only parts of URLs."""
+    return _masked_json(text, name, lambda plain: plain) != text
 
 
 def reveals_secret(group: str, payload: str) -> bool:
-    """Whether a group is made of a text that is masked in the payload of its message, as with `group="api_key"`."""
+    """Whether a group has a URL with a secret, or a text that is masked in its message, as with `group="api_key"`."""
+    if _masked_text(group) != group:
+        return True
     secrets = (_decoded(value[0]) for value, is_masked in _values(payload, "") if is_masked)
     shortest_part = 8  # a shorter text can be a part of a group by chance
     return any(secret == group or (len(secret) >= shortest_part and secret in group) for secret in secrets)
+
+
+def _without_random_parts(address: re.Match[str]) -> str:
+    return address["site"] + _PART.sub(_masked_if_random, address["rest"])
+
+
+def _masked_if_random(part: re.Match[str]) -> str:
+    can_be_random = len(part[0]) > LONGEST_PLAIN_PART and _DIGIT_OR_CAPITAL.search(part[0])
+    return MASK if can_be_random else part[0]
+
+
+def _without_cut_part(text: str) -> str:
+    """Remove the last part of a URL in which a text was cut. Only its end would tell a login from a host."""
+    start_of_word = max(text.rfind(separator) for separator in ' \n"') + 1
+    if "://" not in text[start_of_word:].replace("\\/", "/"):
+        return text
+    end_of_parts = max(text.rfind(separator) for separator in "/?#&=") + 1
+    return f"{text[:end_of_parts]}…"
+
+
+def _masked_json(text: str, name: str, mask_plain: Callable[[str], str]) -> str:
+    """Mask the fields with a secret's name. `mask_plain` gets each other text."""
+    parts = []
+    position = 0
+    for value, is_masked in _values(text, name):
+        parts.append(mask_plain(text[position : value.start()]))
+        parts.append(f'"{MASK}"' if is_masked else _masked_string(value[0], mask_plain))
+        position = value.end()
+    return "".join(parts) + mask_plain(text[position:])
 
 
 def _values(text: str, name: str) -> Iterator[tuple[re.Match[str], bool]]:
@@ -76,12 +109,10 @@ def _values(text: str, name: str) -> Iterator[tuple[re.Match[str], bool]]:
         previous = token[0]
 
 
-def _with_inner_json_masked(quoted: str) -> str:
-    """Mask the JSON that a text contains, such as the body of a webhook."""
-    if not quoted.startswith(_JSON_IN_TEXT):
-        return quoted
-    inner = _decoded(quoted)
-    shown = masked(inner)
+def _masked_string(quoted: str, mask_plain: Callable[[str], str]) -> str:
+    """Mask a string of JSON. It can contain JSON itself, such as the body of a webhook."""
+    inner = _decoded(quoted) if "\\" in quoted else quoted.strip('"')
+    shown = _masked_json(inner, "", mask_plain) if quoted.startswith(_JSON_IN_TEXT) else mask_plain(inner)
     return quoted if shown == inner else json.dumps(shown, ensure_ascii=False)
 
 

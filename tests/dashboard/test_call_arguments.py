@@ -1,13 +1,16 @@
 """The arguments of a call in one line."""
 
-from qstore.dashboard.call_arguments import LONGEST_IN_LINE, pairs
-from qstore.dashboard.masking import MASK
+from qstore.common.masking import MASK
+from qstore.dashboard.call_arguments import LONGEST_MASKED, WIDTH, pairs
 
-LONG = "x" * 2 * LONGEST_IN_LINE
+LONG = "x" * 2 * LONGEST_MASKED
 
 
-def test_a_long_argument_is_cut():
-    assert pairs({"body": LONG, "number": 7}) == f'body="{LONG[: LONGEST_IN_LINE - 1]}… number=7'
+def test_each_long_argument_is_cut_by_itself():
+    line = pairs({"subject": LONG, "body": LONG, "number": 7})
+    assert len(line) <= WIDTH
+    assert 'x… body="x' in line
+    assert line.endswith("x… number=7")
 
 
 def test_a_secret_is_masked_also_if_the_cut_is_within_it():

@@ -10,7 +10,7 @@ from sqlalchemy.orm import sessionmaker
 
 import qstore
 from qstore import Limit, steps
-from qstore.dashboard.call_arguments import pairs_in
+from qstore.dashboard.call_arguments import preview
 from qstore.explore.doctor import examine
 from tests.explore.concerns import found
 from tests.support.dashboard_pages import browsing, crawl
@@ -162,4 +162,4 @@ def test_a_queue_without_tasks_speaks_of_messages(queue, tmp_path):
 )
 def test_the_arguments_in_a_truncated_payload_are_pairs(end, shown):
     payload = json.dumps({"kind": "mail", "data": {"id": 17, "to": "Zoë", "items": [1, 2]}})
-    assert pairs_in(payload[: payload.index(end) + len(end)]) == shown
+    assert preview(payload[: payload.index(end) + len(end)], is_call=True) == shown

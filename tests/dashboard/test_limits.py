@@ -183,3 +183,22 @@ def test_stores_without_tasks_have_no_limits(empty_engine, queue, tmp_path):
     for place in (Shop(empty_engine).engine, tmp_path):
         with browsing(place) as get:
             assert "No call runs or waits under a limit" in get("limits").text
+
+
+@on_sqlite
+@pytest.mark.parametrize("target", ["https://shop.example/hook?token=hunter2", {"password": "hunter2"}])
+def test_a_secret_in_a_key_is_masked(empty_engine, target):
+    metadata = MetaData()
+    tasks = qstore.Tasks(metadata)
+
+    @tasks.task(limit=Limit(rate=1, period=WEEK, by="target"))
+    def notify(target: str | dict[str, str]) -> None: ...
+
+    metadata.create_all(empty_engine)
+    notify.send_many(empty_engine, [{"target": target}] * 2)
+    tasks.worker(sessionmaker(empty_engine)).drain()
+
+    with browsing(empty_engine) as visit:
+        page = visit("limits")
+    assert "1 waiting" in page.text
+    assert "hunter2" not in page.text

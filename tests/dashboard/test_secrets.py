@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
 from qstore import Limit, steps
-from qstore.dashboard.masking import MASK
+from qstore.common.masking import MASK
 from qstore.dashboard.pages import PAGES
 from qstore.dashboard.request_context import Checkup, RequestContext
 from qstore.explore.doctor import examine

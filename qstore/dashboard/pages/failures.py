@@ -1,10 +1,12 @@
 """The pages of failed attempts and of dead letters."""
 
 from collections import Counter
+from dataclasses import replace
 from typing import Any
 
 from qstore.dashboard.pages.arguments import after_id, chosen_queue, given_filters
 from qstore.dashboard.pages.groups import with_hidden_groups
+from qstore.dashboard.pages.payloads import with_whole_arguments
 from qstore.dashboard.reasons import dead_filters, exactly, merged, part_in, search_text, shared_parts, with_similar
 from qstore.dashboard.rendering import allowed, render
 from qstore.dashboard.request_context import RequestContext
@@ -64,7 +66,7 @@ def dead_letters(context: RequestContext) -> str:
         committed=committed,
         committed_ids=committed_ids,
         listed=listed,
-        page=page,
+        page=replace(page, rows=with_whole_arguments(context, listed, page.rows)) if listed and page else None,
         hidden_groups=with_hidden_groups(context, listed, page.rows) if listed and page else set(),
     )
 

@@ -8,7 +8,7 @@ from qstore.dashboard.call_search import require_groups
 from qstore.dashboard.masking import masked
 from qstore.dashboard.pages.arguments import after_id, chosen_queue
 from qstore.dashboard.pages.groups import hides_group, with_hidden_groups, without_group
-from qstore.dashboard.pages.payloads import indented
+from qstore.dashboard.pages.payloads import indented, with_whole_arguments
 from qstore.dashboard.pages.status import read_statuses
 from qstore.dashboard.rendering import render
 from qstore.dashboard.request_context import RequestContext
@@ -48,7 +48,7 @@ def queue(context: RequestContext) -> str:
         status=read_statuses(view, now, place.name)[0],
         states=states.OF_TRANSPORT if place.kind.has_groups else states.OF_LOCALQUEUE,
         state_labels=_STATES_OF_CALLS if context.has_calls(place.name) else {},
-        page=page,
+        page=replace(page, rows=with_whole_arguments(context, place.name, page.rows)),
         hidden_groups=with_hidden_groups(context, place.name, page.rows),
         placeholder=json.dumps(PLACEHOLDER) if place.kind.has_groups and context.has_calls(place.name) else None,
         waits=view.browse.parked(place.name, [row["id"] for row in page.rows if row["state"] == "delayed"]),
@@ -74,7 +74,9 @@ def about_message(context: RequestContext, queue: str, id: int, *, has_left: boo
         "queue": queue,
         "id": id,
         "message": found,
-        "payload": indented(masked(found["payload"])) if found and context.show_payloads else None,
+        "payload": indented(masked(found["payload"], is_cut=found["is_cut"]))
+        if found and context.show_payloads
+        else None,
         "is_group_hidden": is_group_hidden,
         "explanation": explanation,
         "attempts": attempts[:MOST_ATTEMPTS],
