@@ -16,8 +16,8 @@ _SECRET_NAME = re.compile(
 _BETWEEN_WORDS = re.compile(r"[\W_]+|(?<=[a-z0-9])(?=[A-Z])")
 
 _LOGIN = re.compile(r"""://[^\s"'<>/?#]+@""")
-_PARAMETER = re.compile(r"""[?&;#](?P<name>[^\s"'<>/?&;#=]++)=""")
-"""HTML writes `&amp;`, so a semicolon can precede a parameter too."""
+_PARAMETER = re.compile(r"""(?:[?&;#]|^(?=\S*&))(?P<name>[^\s"'<>/?&;#=]++)=""")
+"""HTML writes `&amp;`, so a semicolon can precede a parameter too. The body of a form begins with a parameter."""
 _VALUE = re.compile(r"""[^\s"'<>&#]+""")
 
 

@@ -47,6 +47,7 @@ def test_json_that_is_cut_off_anywhere_shows_no_part_of_a_secret():
         ),
         ("<a href='https://a.example/?id=7&amp;otp=123456'>", "<a href='https://a.example/?id=7&amp;otp=*'>"),
         ("https://a.example/#access_token=abc", "https://a.example/#access_token=*"),
+        ("token=abc&page=2", "token=*&page=2"),
         ("/login?next=/reset?token=abc", "/login?next=/reset?token=*"),
         ("Write to ada@shop.example at https://shop.example/@ada?token=", None),
     ],
