@@ -3,6 +3,7 @@
 from collections.abc import Callable, Hashable, Sequence
 from itertools import combinations
 from pathlib import Path
+from random import Random
 from zlib import crc32
 
 import pytest
@@ -12,6 +13,14 @@ Traits = set[Hashable]
 
 IN_PAIRS = {Path(__file__).parents[1] / name for name in ("open_transactions", "outages", "releases")}
 """The folders whose subject is a combination, such as that of a release and a part of its stored data."""
+
+WHOLE = (
+    *("test_generated*.py", "life_cycle/test_histories.py", "fuzz/test_*.py"),
+    *("setups/test_*tour.py", "releases/test_stored_data.py", "releases/test_keys_and_calls.py"),
+)
+"""The generated tests, the tours and the stored data of releases. They find most faults, so a sample has them all."""
+
+SAMPLED_SHARE = 1 / 4
 
 
 def inputs(case: pytest.Item) -> Traits:
@@ -49,6 +58,23 @@ def complete(
         completed.append(best)
         missing -= traits[best]
     return completed
+
+
+def sample(in_ci: Sequence[pytest.Item], cases: Sequence[pytest.Item], seed: int) -> list[pytest.Item]:
+    """Return CI's cases of one function, a case for each other database, and a share of the further cases.
+
+    `cases` begin with the usual ones, which serve for the databases. The seed chooses the share.
+    """
+    if any(cases[0].path.match(pattern) for pattern in WHOLE):
+        return list(cases)
+    databases = {_servers(case) for case in in_ci}
+    chosen = []
+    for case in cases:
+        is_needed = case in in_ci or _servers(case) not in databases
+        if is_needed or Random(f"{seed} {case.nodeid}").random() < SAMPLED_SHARE:
+            chosen.append(case)
+            databases.add(_servers(case))
+    return chosen
 
 
 def _servers(case: pytest.Item) -> frozenset[str]:

@@ -1,4 +1,4 @@
-"""The plugin with the options `--db`, `--slow`, `--all`, `--product`, `--seed` and `--repeat-timing`."""
+"""The plugin with the options that choose cases, such as `--db` and `--slow`. `tests/README.md` explains them."""
 
 import os
 import re
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support import covering, mysql, seeds, servers
+from tests.support import ci_reports, covering, mysql, seeds, servers
 
 _LISTED = (Path(__file__).parents[1] / "dear.txt").read_text(encoding="utf-8").splitlines()
 DEAR = {line for line in _LISTED if not line.startswith("#")}
@@ -22,6 +22,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     add("--db", action="append", choices=databases, help="run only the cases on this database; can be repeated")
     add("--slow", action="store_true", help="also run slow cases: each input and each database of a test")
     add("--all", action="store_true", help="also run the dear tests, and each value of each parameter")
+    add("--sample", action="store_true", help="as --all, but of the further cases on a database only a quarter")
+    add("--failed-in", type=Path, help="run only the cases whose latest result in CI's DIRECTORY/NAME is a failure")
     add("--product", action="store_true", help="run all cases, with each combination of parameters")
     add("--seed", type=int, help="add this number to the seeds of the random tests")
     add("--repeat-timing", action="store_true", help="repeat a failed test with the marker `timing` once")
@@ -48,6 +50,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         functions[item.nodeid.partition("[")[0]].append(item)
     named_files = _named_files(config)
     chosen = {case for cases in functions.values() for case in _choose(config, cases, named_files)}
+    if config.option.failed_in is not None:
+        chosen = _failed(chosen, config.option.failed_in)
 
     selected, deselected = [], []
     for item in items:
@@ -72,7 +76,7 @@ def _databases(config: pytest.Config) -> list[str]:
 
 
 def _wants_slow_cases(config: pytest.Config) -> bool:
-    return bool(config.option.slow or config.option.all or config.option.product)
+    return bool(config.option.slow or config.option.sample or config.option.all or config.option.product)
 
 
 def _markers(item: pytest.Item) -> set[str]:
@@ -108,9 +112,21 @@ def _choose(config: pytest.Config, cases: list[pytest.Item], named_files: set[Pa
         case.add_marker(pytest.mark.exhaustive)
     if config.option.product or _names_cases(config):
         return cases
-    if config.option.all:
-        return covering.complete(with_each_input, cases, covering.values)
+    if config.option.all or config.option.sample:
+        with_each_value = covering.complete(with_each_input, cases, covering.values)
+        return with_each_value if config.option.all else covering.sample(in_ci, with_each_value, seeds.seed_of(0))
     return with_each_input if is_named else in_ci
+
+
+def _failed(cases: set[pytest.Item], reports: Path) -> set[pytest.Item]:
+    """Return the cases that have failed in the reports with a name, or whose module could not be imported."""
+    results = ci_reports.latest_results(reports.parent, reports.name)
+
+    def has_failed(case: pytest.Item) -> bool:
+        module = case.nodeid.partition("::")[0].removesuffix(".py").replace("/", ".")
+        return results.get(f"{module}::{case.name}", results.get(module)) == "failed"
+
+    return set(filter(has_failed, cases))
 
 
 def _is_dear(item: pytest.Item) -> bool:
