@@ -21,8 +21,8 @@ from sqlalchemy.sql.visitors import iterate
 from qstore.orm.functions import Sql, define
 from qstore.orm.values.forms import Form, InForm, form_of
 from qstore.orm.values.parameters import is_untyped_parameter, operand, with_type
-from qstore.orm.values.places import ARITHMETIC
 from qstore.orm.values.refusals import refuse
+from qstore.orm.values.usages import ARITHMETIC
 
 
 class Number(TypeDecorator[Any]):

@@ -16,8 +16,8 @@ from qstore.orm.surroundings import origins
 from qstore.orm.values.arithmetic import Number, as_number
 from qstore.orm.values.forms import Bare, BareDocument, Form, InForm, JsonComparison, as_json, form_of, stored_json
 from qstore.orm.values.parameters import JsonText, is_long, is_untyped_parameter, with_type
-from qstore.orm.values.places import EQUALITY, ORDERING
 from qstore.orm.values.refusals import refuse
+from qstore.orm.values.usages import EQUALITY, ORDERING
 
 type Operator = Callable[..., Sql]
 

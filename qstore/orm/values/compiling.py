@@ -1,4 +1,4 @@
-"""Compiles a field without a conversion: finds its place, and lets the database's module write the SQL."""
+"""Compiles a field without a conversion: finds its usage, and lets the database's module write the SQL."""
 
 from collections.abc import Iterator
 from itertools import dropwhile
@@ -16,7 +16,7 @@ from qstore.formats.naming import MYSQL
 from qstore.orm import uuid_checks
 from qstore.orm.functions import Sql
 from qstore.orm.surroundings import compared_sides
-from qstore.orm.values import places
+from qstore.orm.values import usages
 from qstore.orm.values.database import Database
 from qstore.orm.values.forms import (
     JSON_FORMS,
@@ -33,10 +33,10 @@ from qstore.orm.values.forms import (
     stored_json,
 )
 from qstore.orm.values.mysql import Mariadb, Mysql
-from qstore.orm.values.places import Place
 from qstore.orm.values.postgresql import Postgresql
 from qstore.orm.values.refusals import refuse
 from qstore.orm.values.sqlite import Sqlite
+from qstore.orm.values.usages import Usage
 
 
 def _database(compiler: SQLCompiler) -> Database:
@@ -63,7 +63,7 @@ def _compile_name(element: _Unconverted, compiler: SQLCompiler, **options: Any) 
 def _compile_field(field: Bare, compiler: SQLCompiler, **options: Any) -> str:
     _, *above = ancestors()
     database = _database(compiler)
-    place = places.place_of(field, above)
+    usage = usages.usage_of(field, above)
     source = stored_json(field)
     if source is None:
         source = _Unconverted(field)
@@ -71,9 +71,9 @@ def _compile_field(field: Bare, compiler: SQLCompiler, **options: Any) -> str:
     else:
         form = Form.JSON
     if form not in (Form.JSON, Form.VALUE):  # a union has converted it
-        return compiler.process(_converted(source, form, place, database), **options)
+        return compiler.process(_converted(source, form, usage, database), **options)
 
-    database.check(place)
+    database.check(usage)
     for expression, other in compared_sides():
         if isinstance(expression, Bare):
             uuid_checks.check_text(other.type, compiler.dialect)
@@ -81,11 +81,11 @@ def _compile_field(field: Bare, compiler: SQLCompiler, **options: Any) -> str:
         _check_plain_columns(compiler.statement, database)
     if Form.JSON not in database.accepts_value_for and _is_read_as_json(above):
         refuse("on SQLite, * and a column() of the type JSON cannot read a subquery's field. Use subquery.c")
-    if current_where(compiler, options) is None and places.is_key(field, above):
-        source = database.as_key(source, place)
-    converted = _converted(source, form, place, database)
-    if places.is_listed(field, above):
-        converted = database.never_null(converted, place.form)
+    if current_where(compiler, options) is None and usages.is_key(field, above):
+        source = database.as_key(source, usage)
+    converted = _converted(source, form, usage, database)
+    if usages.is_listed(field, above):
+        converted = database.never_null(converted, usage.form)
     sql = compiler.process(converted, **options)
     return f"({sql})" if isinstance(converted, sa.BinaryExpression) else sql
 
@@ -98,18 +98,18 @@ def _compile_form(element: InForm, compiler: SQLCompiler, **options: Any) -> str
         if form is Form.VALUE and not isinstance(unwrapped(source), sa.ColumnClause):
             source = InForm(source, Form.VALUE)
         database = _database(compiler)
-        database.check(Place(element.form))
-        source = _converted(source, form, Place(element.form), database)
+        database.check(Usage(element.form))
+        source = _converted(source, form, Usage(element.form), database)
     return f"({compiler.process(source, **options)})"
 
 
-def _converted(source: Sql, form: Form | None, place: Place, database: Database) -> Sql:
+def _converted(source: Sql, form: Form | None, usage: Usage, database: Database) -> Sql:
     """Convert an expression that has a form."""
     if form is Form.JSON:
-        return database.from_json(source, place)
+        return database.from_json(source, usage)
     if form is Form.VALUE:
-        return database.from_value(source, place)
-    return database.to_json(source, form) if place.form in JSON_FORMS else source
+        return database.from_value(source, usage)
+    return database.to_json(source, form) if usage.form in JSON_FORMS else source
 
 
 @compiles(Fetched)
@@ -141,8 +141,8 @@ def _is_star(element: object) -> bool:
     return isinstance(element, sa.ColumnClause) and element.name == "*"
 
 
-# SQLAlchemy makes a subquery's column for `max(field)` or `lag(field)` a plain column. So it cannot adapt to its place,
-# and the field inside checks these places for it.
+# SQLAlchemy makes a subquery's column for `max(field)` or `lag(field)` a plain column. So it cannot adapt to its usage,
+# and the field inside checks these usages for it.
 
 
 def _ends_in_plain_column(above: list[Ancestor]) -> bool:
@@ -162,12 +162,12 @@ def _can_be_value(expression: Sql) -> bool:
 
 def _check_plain_columns(statement: Any, database: Database) -> None:
     for column, above in _plain_columns(statement, [], set()):
-        place = places.place_of(column, above)
+        usage = usages.usage_of(column, above)
         if isinstance(column.type, ValueType):
-            database.check(place)
-        elif place.form not in JSON_FORMS:  # a column without a type has the form that each other place needs
+            database.check(usage)
+        elif usage.form not in JSON_FORMS:  # a column without a type has the form that each other usage needs
             continue
-        if place.form not in database.accepts_value_for:
+        if usage.form not in database.accepts_value_for:
             refuse(f"the subquery's column {column.key} is a function of a field, and has the wrong form for its use")
 
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from qstore.orm.functions import Sql
 from qstore.orm.values.forms import Form
-from qstore.orm.values.places import Place
+from qstore.orm.values.usages import Usage
 
 
 class Database(ABC):
@@ -15,23 +15,23 @@ class Database(ABC):
     """The forms for which `VALUE` serves as it is, or makes the database raise an error."""
 
     @abstractmethod
-    def check(self, place: Place) -> None:
-        """Refuse a place in which the database would give a wrong result."""
+    def check(self, usage: Usage) -> None:
+        """Refuse a usage in which the database would give a wrong result."""
 
     @abstractmethod
-    def from_json(self, json: Sql, place: Place) -> Sql:
+    def from_json(self, json: Sql, usage: Usage) -> Sql:
         """Convert JSON."""
 
-    def from_value(self, value: Sql, place: Place) -> Sql:
+    def from_value(self, value: Sql, usage: Usage) -> Sql:
         """Convert an expression that has the form `VALUE`."""
-        return self.from_json(value, place)
+        return self.from_json(value, usage)
 
     @abstractmethod
     def to_json(self, plain: Sql, form: Form | None) -> Sql:
         """Return a text, a number, a boolean or an expression of an unknown type as JSON."""
 
     @abstractmethod
-    def as_key(self, json: Sql, place: Place) -> Sql:
+    def as_key(self, json: Sql, usage: Usage) -> Sql:
         """Return a field by which its query groups. `null` and a missing field must be one group."""
 
     @abstractmethod

@@ -82,7 +82,7 @@ class ValueType(Argument):
 
 
 class Bare(WithOwnColumns):
-    """An element whose SQL depends on its place in the statement."""
+    """An element whose SQL depends on its usage in the statement."""
 
     @override
     def column_class(self) -> type[sa.ColumnClause[Any]]:

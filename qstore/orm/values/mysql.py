@@ -15,8 +15,8 @@ from qstore.orm.functions import Sql, define
 from qstore.orm.mysql import exact, if_matches
 from qstore.orm.values.database import Database
 from qstore.orm.values.forms import JSON_FORMS, Form
-from qstore.orm.values.places import Place
 from qstore.orm.values.refusals import refuse, refuse_jsonb, refuse_parameter, refuse_sorting
+from qstore.orm.values.usages import Usage
 
 _TYPED = "json_extract(<0>, '$')"  # a whole payload is a text
 _NUMBER_OR_BOOLEAN = if_matches(f"json_unquote({_TYPED})", f"{conversions.NUMBER_ON_MYSQL}|true|false")
@@ -73,36 +73,36 @@ class Mysql(Database):
     accepts_value_for = frozenset({*JSON_FORMS, Form.VALUE, Form.KEY, Form.NATIVE, Form.NUMBER, Form.ORDER})
 
     @override
-    def check(self, place: Place) -> None:
-        if place.form is Form.PARAMETER:
+    def check(self, usage: Usage) -> None:
+        if usage.form is Form.PARAMETER:
             refuse_parameter()
-        if place.form is Form.JSONB:
+        if usage.form is Form.JSONB:
             refuse_jsonb()
-        if place.form is Form.UNTYPED:
+        if usage.form is Form.UNTYPED:
             refuse("on MySQL and MariaDB, a function without a type, such as lag, would return the field's JSON text")
-        if place.sorters and place.form is not Form.NUMBER and not self._sorts_by_value(place):
-            refuse_sorting(place.sorters)
+        if usage.sorters and usage.form is not Form.NUMBER and not self._sorts_by_value(usage):
+            refuse_sorting(usage.sorters)
 
-    def _sorts_by_value(self, place: Place) -> bool:
-        is_json = place.form in (*JSON_FORMS, Form.KEY, Form.NATIVE)
-        return is_json and {"least", "greatest"}.isdisjoint(place.sorters)
+    def _sorts_by_value(self, usage: Usage) -> bool:
+        is_json = usage.form in (*JSON_FORMS, Form.KEY, Form.NATIVE)
+        return is_json and {"least", "greatest"}.isdisjoint(usage.sorters)
 
     @override
-    def from_json(self, json: Sql, place: Place) -> Sql:
-        match place.form:
+    def from_json(self, json: Sql, usage: Usage) -> Sql:
+        match usage.form:
             case Form.TEXT:
                 return conversions.as_text(json)
             case Form.ARGUMENT:
                 return conversions.as_text(_shortest(json))
             case Form.NUMBER:
-                return _float(json) if place.needs_float else _number(json)
+                return _float(json) if usage.needs_float else _number(json)
             case Form.BOOLEAN:
                 return _boolean(conversions.as_text(json))
             case Form.TRUTH:
                 return _truth(json)
             case Form.MEMBER:
-                return _member(_key(json) if place.is_choice else json)
-            case form if form in (*JSON_FORMS, Form.VALUE) and not place.is_choice:
+                return _member(_key(json) if usage.is_choice else json)
+            case form if form in (*JSON_FORMS, Form.VALUE) and not usage.is_choice:
                 return json
         return json if isinstance(json, _key) else _key(json)  # type: ignore[arg-type]  # `define` returns a class
 
@@ -111,9 +111,9 @@ class Mysql(Database):
         return _TO_JSON[form](plain)
 
     @override
-    def as_key(self, json: Sql, place: Place) -> Sql:
+    def as_key(self, json: Sql, usage: Usage) -> Sql:
         """MySQL finds the expression of GROUP BY only as a whole, and not inside a conversion."""
-        return _key(json) if place.form in (Form.VALUE, Form.KEY, Form.ORDER) else _any(json)
+        return _key(json) if usage.form in (Form.VALUE, Form.KEY, Form.ORDER) else _any(json)
 
     @override
     def never_null(self, converted: Sql, form: Form) -> Sql:
@@ -133,29 +133,29 @@ class Mariadb(Mysql):
     accepts_value_for = frozenset({*JSON_FORMS, Form.VALUE, Form.KEY})
 
     @override
-    def check(self, place: Place) -> None:
-        if place.form is Form.COMPARED_JSON:
+    def check(self, usage: Usage) -> None:
+        if usage.form is Form.COMPARED_JSON:
             refuse("MariaDB would compare the texts of this field and of the other JSON, whose escapes can differ")
-        super().check(place)
+        super().check(usage)
 
     @override
-    def _sorts_by_value(self, place: Place) -> bool:
+    def _sorts_by_value(self, usage: Usage) -> bool:
         return False
 
     @override
-    def from_json(self, json: Sql, place: Place) -> Sql:
-        match place.form:
+    def from_json(self, json: Sql, usage: Usage) -> Sql:
+        match usage.form:
             case Form.ORDER:  # no single expression sorts both numbers and texts
                 number = _if_number(json)
-                first_key = number.desc() if operators.desc_op in place.modifiers else number
+                first_key = number.desc() if operators.desc_op in usage.modifiers else number
                 second_key = _unless_number(json, conversions.as_text(json))
                 return ExpressionClauseList(operators.comma_op, first_key, second_key)
             case Form.NATIVE:
                 return conversions.as_text(json)
             case Form.SQLALCHEMY_JSON:
-                return _collated(super().from_json(json, place))
-        return super().from_json(json, place)
+                return _collated(super().from_json(json, usage))
+        return super().from_json(json, usage)
 
     @override
-    def as_key(self, json: Sql, place: Place) -> Sql:
-        return _key(json) if place.form in (Form.VALUE, Form.KEY) else json
+    def as_key(self, json: Sql, usage: Usage) -> Sql:
+        return _key(json) if usage.form in (Form.VALUE, Form.KEY) else json

@@ -10,8 +10,8 @@ from qstore.orm import conversions
 from qstore.orm.functions import Sql, define
 from qstore.orm.values.database import Database
 from qstore.orm.values.forms import JSON_FORMS, PLAIN, Form
-from qstore.orm.values.places import Place
 from qstore.orm.values.refusals import refuse, refuse_parameter, refuse_sorting
+from qstore.orm.values.usages import Usage
 
 _key = define(JSON(), "nullif(<0>, 'null')")
 _USUAL = "substring(<0> FROM '^(?:-?(?:[1-9][0-9]{0,29}|0)(?:[.][0-9]{1,30})?|true|false)$')"
@@ -42,17 +42,17 @@ class Postgresql(Database):
     accepts_value_for = frozenset(Form) - {*PLAIN, Form.TRUTH}
 
     @override
-    def check(self, place: Place) -> None:
-        if place.form is Form.PARAMETER:
+    def check(self, usage: Usage) -> None:
+        if usage.form is Form.PARAMETER:
             refuse_parameter()
-        if {"min", "max"}.intersection(place.sorters) and place.form is not Form.NUMBER:
+        if {"min", "max"}.intersection(usage.sorters) and usage.form is not Form.NUMBER:
             refuse("PostgreSQL has no min or max of JSON")
-        if place.sorters and place.form is Form.TEXT:
-            refuse_sorting(place.sorters)
+        if usage.sorters and usage.form is Form.TEXT:
+            refuse_sorting(usage.sorters)
 
     @override
-    def from_json(self, json: Sql, place: Place) -> Sql:
-        match place.form:
+    def from_json(self, json: Sql, usage: Usage) -> Sql:
+        match usage.form:
             case Form.TEXT:
                 return conversions.as_text(json)
             case Form.NUMBER:
@@ -62,16 +62,16 @@ class Postgresql(Database):
             case Form.TRUTH:
                 return _truth(json)
             case Form.ORDER:  # `null` is less than each value. As NULL, it would come before the largest one
-                places_nulls = {operators.nulls_first_op, operators.nulls_last_op}.intersection(place.modifiers)
+                places_nulls = {operators.nulls_first_op, operators.nulls_last_op}.intersection(usage.modifiers)
                 return _merged(json) if places_nulls else json
-        return json if place.form in _WITH_NULL and not place.is_choice else _merged(json)
+        return json if usage.form in _WITH_NULL and not usage.is_choice else _merged(json)
 
     @override
     def to_json(self, plain: Sql, form: Form | None) -> Sql:
         return _text_to_json(plain) if form is Form.TEXT else _to_json(plain)
 
     @override
-    def as_key(self, json: Sql, place: Place) -> Sql:
+    def as_key(self, json: Sql, usage: Usage) -> Sql:
         """After the grouping, the query can use only the expression that GROUP BY has."""
         return _key(json)
 

@@ -18,8 +18,8 @@ from qstore.orm.functions import Function, Sql, define
 from qstore.orm.paths import is_field
 from qstore.orm.values.database import Database
 from qstore.orm.values.forms import JSON_FORMS, Form, stored_json
-from qstore.orm.values.places import Place
 from qstore.orm.values.refusals import refuse_jsonb, refuse_sorting
+from qstore.orm.values.usages import Usage
 from qstore.serialization.decoding import decode_json
 
 _TRUE = "x'31'"
@@ -111,47 +111,47 @@ class Sqlite(Database):
     accepts_value_for = frozenset(Form) - {*JSON_FORMS, Form.BOOLEAN}
 
     @override
-    def check(self, place: Place) -> None:
-        if place.form is Form.JSONB:
+    def check(self, usage: Usage) -> None:
+        if usage.form is Form.JSONB:
             refuse_jsonb()
-        if place.sorters and place.form in JSON_FORMS:
-            refuse_sorting(place.sorters)
+        if usage.sorters and usage.form in JSON_FORMS:
+            refuse_sorting(usage.sorters)
 
     @override
-    def from_json(self, json: Sql, place: Place) -> Sql:
+    def from_json(self, json: Sql, usage: Usage) -> Sql:
         field = conversions.field_of(json)
-        match place.form:
+        match usage.form:
             case form if form in JSON_FORMS:
-                has_bits = place.form is Form.JSON and is_field(json)
+                has_bits = usage.form is Form.JSON and is_field(json)
                 result = _with_booleans(*field) if has_bits else json
-                return _without_null(result) if place.is_choice else result
+                return _without_null(result) if usage.is_choice else result
             case Form.NUMBER:
                 return _number_of_json(*field)
-            case Form.TEXT if not place.sorters:
+            case Form.TEXT if not usage.sorters:
                 return conversions.as_text(json)
             case Form.VALUE | Form.KEY | Form.TRUTH | Form.BOOLEAN:
-                return self.from_value(_value(json), place)
-        return _from_native(_native_of_json(*field), place)
+                return self.from_value(_value(json), usage)
+        return _from_native(_native_of_json(*field), usage)
 
     @override
-    def from_value(self, value: Sql, place: Place) -> Sql:
-        match place.form:
+    def from_value(self, value: Sql, usage: Usage) -> Sql:
+        match usage.form:
             case Form.VALUE | Form.KEY | Form.PRESENCE:
                 return value
             case Form.ORDER:
-                return _from_native(value, place)
+                return _from_native(value, usage)
             case form if form in JSON_FORMS:
-                json = _json(value) if place.form is Form.JSON else _sqlalchemy_json(value)
-                return _without_null(json) if place.is_choice else json
+                json = _json(value) if usage.form is Form.JSON else _sqlalchemy_json(value)
+                return _without_null(json) if usage.is_choice else json
             case Form.NUMBER:
                 return _number(value)
-            case Form.TEXT if not place.sorters:
+            case Form.TEXT if not usage.sorters:
                 return _text(value)
             case Form.BOOLEAN:
                 return _boolean(_text(value))
             case Form.TRUTH:
                 return _truth(value)
-        return _from_native(_native(value), place)
+        return _from_native(_native(value), usage)
 
     @override
     def to_json(self, plain: Sql, form: Form | None) -> Sql:
@@ -160,7 +160,7 @@ class Sqlite(Database):
         return _quoted(plain) if form is Form.TEXT else _quoted_number(plain)
 
     @override
-    def as_key(self, json: Sql, place: Place) -> Sql:
+    def as_key(self, json: Sql, usage: Usage) -> Sql:
         return json
 
     @override
@@ -177,10 +177,10 @@ class Sqlite(Database):
         return f"iif(typeof({sql}) = 'text', {_decodable(sql)}, {sql})"
 
 
-def _from_native(native: Sql, place: Place) -> Sql:
+def _from_native(native: Sql, usage: Usage) -> Sql:
     """Finish a form that needs no further conversion. Rows without a value come last, unless the query says where."""
-    is_ascending = place.form is Form.ORDER and set(place.modifiers) <= {operators.asc_op}
-    is_member = place.form is Form.MEMBER and not place.is_choice
+    is_ascending = usage.form is Form.ORDER and set(usage.modifiers) <= {operators.asc_op}
+    is_member = usage.form is Form.MEMBER and not usage.is_choice
     return _or_last(native) if is_ascending or is_member else native
 
 

@@ -1,4 +1,4 @@
-"""Finds the form that a field needs from its place in a statement, such as ORDER BY or the right of an operator."""
+"""Finds the form that a field needs from its usage in a statement, such as ORDER BY or the right of an operator."""
 
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
@@ -38,7 +38,7 @@ _SORTING_FUNCTIONS = ("min", "max", "least", "greatest")
 _SUBTOTALS = ("rollup", "cube", "grouping_sets", "grouping")
 
 
-class Place(NamedTuple):
+class Usage(NamedTuple):
     """The position of a field in a statement, and the form that this position needs."""
 
     form: Form
@@ -77,22 +77,22 @@ class _Path(NamedTuple):
         return [position for position, expression in enumerate(expressions) if unwrapped(expression) is child]
 
 
-def place_of(field: Any, ancestors: Sequence[Ancestor]) -> Place:
+def usage_of(field: Any, ancestors: Sequence[Ancestor]) -> Usage:
     """Return what the ancestors of a field need of it."""
-    place = _place(_Path((field, unwrapped(field)), ancestors))
-    return place._replace(needs_float=_needs_float(ancestors)) if place.form is Form.NUMBER else place
+    usage = _usage(_Path((field, unwrapped(field)), ancestors))
+    return usage._replace(needs_float=_needs_float(ancestors)) if usage.form is Form.NUMBER else usage
 
 
-def _place(path: _Path) -> Place:
+def _usage(path: _Path) -> Usage:
     if path.ahead and path.ahead[0].clause in ("GROUP BY", "DISTINCT ON"):
-        return Place(Form.VALUE)
+        return Usage(Form.VALUE)
     match parent := path.parent:
         case None | sa.AliasedReturnsRows() | sa.Exists() | JsonComparison():
-            return Place(Form.VALUE)
+            return Usage(Form.VALUE)
         case InForm():
-            return Place(parent.form if parent.is_left_to_fields else Form.VALUE)
+            return Usage(parent.form if parent.is_left_to_fields else Form.VALUE)
         case Fetched():
-            return _place(path._replace(ahead=path.ahead[1:]))
+            return _usage(path._replace(ahead=path.ahead[1:]))
         case sa.Select():
             return _in_select(path)
         case sa.CompoundSelect():
@@ -100,25 +100,25 @@ def _place(path: _Path) -> Place:
         case sa.UpdateBase():
             return _in_write(path)
         case sa.Join() | sa.BooleanClauseList():
-            return Place(Form.TRUTH)
+            return Usage(Form.TRUTH)
         case sa.Cast() | sa.TypeCoerce():
-            return Place(_for_cast(parent.type))
+            return Usage(_for_cast(parent.type))
         case sa.Tuple():
-            return _agreed(_place(path.up(position)) for position in path.positions_in(parent.clauses))
+            return _agreed(_usage(path.up(position)) for position in path.positions_in(parent.clauses))
         case sa.BinaryExpression() | ExpressionClauseList() if parent.operator is not operators.and_:
             return _beside_operator(path)
         case sa.UnaryExpression() if parent.operator in (operators.inv, operators.is_true, operators.is_false):
-            return Place(Form.TRUTH)
+            return Usage(Form.TRUTH)
         case sa.Function() | sa.Case() | sa.Over() | sa.FunctionFilter() | sa.WithinGroup():
             return _in_function(path)
         case sa.FunctionElement() | sa.Extract():
-            return Place(Form.ARGUMENT)
-    return _in_order(path) if path.is_in(statements.own_order(parent)) else _place(path.up())
+            return Usage(Form.ARGUMENT)
+    return _in_order(path) if path.is_in(statements.own_order(parent)) else _usage(path.up())
 
 
-def _agreed(places: Iterable[Place]) -> Place:
-    """Return the place of a field that stands in several parts of its parent. The compiler does not say which one."""
-    first, *others = [*places] or [Place(Form.VALUE)]
+def _agreed(usages: Iterable[Usage]) -> Usage:
+    """Return the usage of a field that stands in several parts of its parent. The compiler does not say which one."""
+    first, *others = [*usages] or [Usage(Form.VALUE)]
     if any(other.form is not first.form for other in others):
         refuse("one Python object of a field stands where different types are needed")
     return first
@@ -132,134 +132,134 @@ def _for_cast(target: Any) -> Form:
     return {Form.TEXT: Form.SQLALCHEMY_JSON, Form.BOOLEAN: Form.TRUTH}.get(form, form) if form else Form.ARGUMENT
 
 
-def _beside_operator(path: _Path) -> Place:
+def _beside_operator(path: _Path) -> Usage:
     op = path.parent.operator
     if isinstance(op, operators.custom_op):
-        return Place(Form.SQLALCHEMY_JSON if op.opstring in (*TO_JSON, *FROM_JSON) else Form.ARGUMENT)
+        return Usage(Form.SQLALCHEMY_JSON if op.opstring in (*TO_JSON, *FROM_JSON) else Form.ARGUMENT)
     parts = list(path.parent.get_children())
     if operators.is_comparison(op):
         left = path.parent.left
         right = path.parent.right
         other = right if path.is_in(left) else left
         if is_untyped_parameter(other):
-            return Place(Form.PARAMETER)
+            return Usage(Form.PARAMETER)
         return _compared(op, form_of(other, path.position))
     forms = {form_of(part) for part in parts}
     if op is not operators.concat_op:
-        return Place(Form.NUMBER if op in ARITHMETIC else Form.ARGUMENT)
-    return Place(Form.JSONB if Form.JSON in forms else Form.TEXT)
+        return Usage(Form.NUMBER if op in ARITHMETIC else Form.ARGUMENT)
+    return Usage(Form.JSONB if Form.JSON in forms else Form.TEXT)
 
 
-def _compared(op: Any, other: Form | None) -> Place:
-    """Return the place of a field that is compared with an expression of a form."""
+def _compared(op: Any, other: Form | None) -> Usage:
+    """Return the usage of a field that is compared with an expression of a form."""
     sorters = ("a comparison",) if op in ORDERING else ()
     if other is Form.JSON:
-        return Place(Form.COMPARED_JSON, sorters=sorters)
+        return Usage(Form.COMPARED_JSON, sorters=sorters)
     if other is Form.VALUE:
-        return Place(Form.MEMBER) if op in IN else Place(Form.NATIVE, sorters=sorters)
+        return Usage(Form.MEMBER) if op in IN else Usage(Form.NATIVE, sorters=sorters)
     if other is None:
-        return Place(Form.NATIVE if op in (*EQUALITY, *ORDERING) else Form.ARGUMENT)
-    return Place(other)
+        return Usage(Form.NATIVE if op in (*EQUALITY, *ORDERING) else Form.ARGUMENT)
+    return Usage(other)
 
 
-def _in_function(path: _Path) -> Place:
+def _in_function(path: _Path) -> Usage:
     parent = path.parent
     match parent:
         case sa.Case() if path.is_in(*(condition for condition, _ in parent.whens)):
-            return Place(Form.TRUTH) if parent.value is None else _compared(operators.eq, form_of(parent.value))
+            return Usage(Form.TRUTH) if parent.value is None else _compared(operators.eq, form_of(parent.value))
         case sa.Case() if path.passed[-1] is parent.value:
             as_result = [_as_choice(path, sorters=())] if path.is_in(*choices_of(parent)) else []
             return _agreed([_compared(operators.eq, form_of(parent.whens[0][0])), *as_result])
         case sa.FunctionFilter() if not path.is_in(parent.func):
-            return Place(Form.TRUTH)
+            return Usage(Form.TRUTH)
         case sa.Over() if path.is_in(parent.partition_by):
-            return Place(Form.KEY)
+            return Usage(Form.KEY)
         case sa.Over() if path.is_in(parent.order_by):
             return _in_order(path)
         case sa.Over() | sa.FunctionFilter():
-            return _place(path.up())
+            return _usage(path.up())
     name = parent.name.lower() if isinstance(parent, sa.Function) else ""
     if "json" in name:
-        return Place(Form.JSON)
+        return Usage(Form.JSON)
     if name == "distinct":
-        place = _place(path.up())
-        return Place(Form.ARGUMENT) if place.form is Form.UNTYPED else place
+        usage = _usage(path.up())
+        return Usage(Form.ARGUMENT) if usage.form is Form.UNTYPED else usage
     if name in _SUBTOTALS:
-        return Place(Form.VALUE)
+        return Usage(Form.VALUE)
     if name == "count":
-        return Place(Form.KEY)
+        return Usage(Form.KEY)
     if form := form_for_function(parent):
-        return Place(form)
+        return Usage(form)
     if path.is_in(*choices_of(parent)):
         return _as_choice(path, sorters=(name,) if name in _SORTING_FUNCTIONS else ())
-    return Place(Form.JSON if isinstance(parent.type, sa.JSON) else Form.ARGUMENT)
+    return Usage(Form.JSON if isinstance(parent.type, sa.JSON) else Form.ARGUMENT)
 
 
-def _as_choice(path: _Path, sorters: tuple[str, ...]) -> Place:
-    """Return the place of a field that can be the result of its parent, as in `coalesce(field, 0)`."""
+def _as_choice(path: _Path, sorters: tuple[str, ...]) -> Usage:
+    """Return the usage of a field that can be the result of its parent, as in `coalesce(field, 0)`."""
     form = form_of(path.parent)
     if form in PLAIN:
-        return Place(form, is_choice=True)
-    place = Place(Form.JSON) if form is Form.JSON else _place(path.up())
-    if place.form is Form.ORDER:
-        return Place(Form.KEY, is_choice=True, sorters=(*sorters, "ORDER BY"))
-    form = Form.KEY if place.form is Form.VALUE else place.form
-    return Place(form, is_choice=True, sorters=sorters + place.sorters)
+        return Usage(form, is_choice=True)
+    usage = Usage(Form.JSON) if form is Form.JSON else _usage(path.up())
+    if usage.form is Form.ORDER:
+        return Usage(Form.KEY, is_choice=True, sorters=(*sorters, "ORDER BY"))
+    form = Form.KEY if usage.form is Form.VALUE else usage.form
+    return Usage(form, is_choice=True, sorters=sorters + usage.sorters)
 
 
-def _in_order(path: _Path) -> Place:
+def _in_order(path: _Path) -> Usage:
     modifiers = tuple(element.modifier for element in path.passed if isinstance(element, sa.UnaryExpression))
-    return Place(Form.ORDER, modifiers=modifiers)
+    return Usage(Form.ORDER, modifiers=modifiers)
 
 
-def _in_select(path: _Path) -> Place:
+def _in_select(path: _Path) -> Usage:
     select, clause = path.ahead[0]
     match clause:
         case "ORDER BY":
             return _in_order(path)
         case "LIMIT":
-            return Place(Form.NUMBER)
+            return Usage(Form.NUMBER)
         case "columns":
             positions = path.positions_in(select.selected_columns)
             return _agreed(_as_column(path.up(position), select) for position in positions)
-    return Place(Form.TRUTH)
+    return Usage(Form.TRUTH)
 
 
-def _in_union(path: _Path) -> Place:
+def _in_union(path: _Path) -> Usage:
     union, clause = path.ahead[0]
     if clause is not None:
-        return Place(Form.VALUE)
+        return Usage(Form.VALUE)
     form = form_of(union, path.position)
     if form is not Form.VALUE:
-        return Place(Form.SQLALCHEMY_JSON if form is Form.JSON else form or Form.ARGUMENT)
-    place = _as_column(path.up(), union)
+        return Usage(Form.SQLALCHEMY_JSON if form is Form.JSON else form or Form.ARGUMENT)
+    usage = _as_column(path.up(), union)
     is_distinct = union.keyword.value != "UNION ALL"
-    return place._replace(form=Form.KEY) if is_distinct and place.form is Form.VALUE else place
+    return usage._replace(form=Form.KEY) if is_distinct and usage.form is Form.VALUE else usage
 
 
-def _as_column(path: _Path, select: Any) -> Place:
-    """Return the place of a field that a query selects. `path` has passed that query."""
-    place = _place(path)
-    if place.form not in (Form.VALUE, Form.KEY):
-        return place
+def _as_column(path: _Path, select: Any) -> Usage:
+    """Return the usage of a field that a query selects. `path` has passed that query."""
+    usage = _usage(path)
+    if usage.form not in (Form.VALUE, Form.KEY):
+        return usage
     column = select.selected_columns[path.position]
     if form_of(column) is Form.JSON:  # the column of a union with JSON
-        place = place._replace(form=Form.SQLALCHEMY_JSON)
+        usage = usage._replace(form=Form.SQLALCHEMY_JSON)
     is_last_query = not isinstance(path.parent, sa.CompoundSelect)
-    if isinstance(column.type, NullType) and is_last_query and not place.is_choice:
-        return Place(Form.UNTYPED)
+    if isinstance(column.type, NullType) and is_last_query and not usage.is_choice:
+        return Usage(Form.UNTYPED)
     if getattr(column, "name", None) in set(statements.sorted_names(select)):
-        form = Form.KEY if place.form is Form.VALUE else place.form
-        return place._replace(form=form, sorters=(*place.sorters, "ORDER BY"))
-    return place
+        form = Form.KEY if usage.form is Form.VALUE else usage.form
+        return usage._replace(form=form, sorters=(*usage.sorters, "ORDER BY"))
+    return usage
 
 
-def _in_write(path: _Path) -> Place:
+def _in_write(path: _Path) -> Usage:
     statement, clause = path.ahead[0]
     if clause == "columns":  # of RETURNING
-        return Place(Form.UNTYPED if isinstance(path.passed[-1].type, NullType) else Form.VALUE)
+        return Usage(Form.UNTYPED if isinstance(path.passed[-1].type, NullType) else Form.VALUE)
     if statement.is_delete:
-        return Place(Form.TRUTH)
+        return Usage(Form.TRUTH)
     if isinstance(path.passed[-1], sa.SelectBase):
         columns = [statements.selected_into(statement)[path.position]]
     else:
@@ -269,7 +269,7 @@ def _in_write(path: _Path) -> Place:
         # MySQL's upsert compiles a copy of each value.
         columns = columns or [column for column, value in written if _is_copy(unwrapped(value), unwrapped(child))]
     forms = [form_of_type(column.type) or Form.SQLALCHEMY_JSON for column in columns if column is not None]
-    return _agreed(map(Place, forms or [Form.TRUTH]))
+    return _agreed(map(Usage, forms or [Form.TRUTH]))
 
 
 def _is_copy(value: object, expression: Any) -> bool:
