@@ -1,6 +1,6 @@
 """Lets the overlapping emits of a Socket.IO manager publish in the order of their calls.
 
-An emit takes a place in a line, serves the clients of its own process, and publishes when its place is the first.
+An emit takes a turn in a line, serves the clients of its own process, and publishes when its turn is the first.
 The first emit also publishes the values of the emits that are ready behind it, in one write: a *batch*.
 """
 
@@ -46,8 +46,8 @@ _UNKNOWN_OUTCOME = (
 
 
 @dataclass(eq=False)
-class Place[Event: (threading.Event, asyncio.Event)]:
-    """The place of one emit. `woken` is set when it has become the first of its line, or has left the line."""
+class Turn[Event: (threading.Event, asyncio.Event)]:
+    """The turn of one emit. `woken` is set when it has become the first of its line, or has left the line."""
 
     woken: Event
     taken_at: float
@@ -58,7 +58,7 @@ class Place[Event: (threading.Event, asyncio.Event)]:
     value: bytes | None = None
     """The encoded event, once it is ready for a batch."""
     is_published: bool = False
-    """Whether an earlier emit has published the value, and removed this place from the line."""
+    """Whether an earlier emit has published the value, and removed this turn from the line."""
 
 
 @dataclass(frozen=True)
@@ -66,59 +66,59 @@ class _Batch[Event: (threading.Event, asyncio.Event)]:
     """The values of the first emit and of its `followers`."""
 
     values: list[bytes]
-    followers: list[Place[Event]]
-    place: Place[Event]
+    followers: list[Turn[Event]]
+    turn: Turn[Event]
     """Holds up the line until the write ends, even if all emits of the batch are cancelled."""
 
 
-_current_place: ContextVar[Place[Any] | None] = ContextVar("qstore_emit_place", default=None)
+_current_turn: ContextVar[Turn[Any] | None] = ContextVar("qstore_emit_turn", default=None)
 
 
 class _EmitLine[Event: (threading.Event, asyncio.Event)]:
-    """The places of the running emits, oldest first."""
+    """The turns of the running emits, oldest first."""
 
     def __init__(self, new_event: Callable[[], Event]) -> None:
         self._new_event: Callable[[], Event] = new_event
-        self._places: deque[Place[Event]] = deque()
-        self._running: set[Place[Event]] = set()
-        """Also has the places without which the line has gone on, until their emits end."""
+        self._turns: deque[Turn[Event]] = deque()
+        self._running: set[Turn[Event]] = set()
+        """Also has the turns without which the line has gone on, until their emits end."""
         self._advanced_at = 0.0
         self._lock = threading.RLock()
 
     @contextmanager
-    def place(self, *, ends_emit: bool = False) -> Iterator[Place[Event]]:
-        """Take the last place, without waiting. Code that runs within an emit shares the place of that emit.
+    def turn(self, *, ends_emit: bool = False) -> Iterator[Turn[Event]]:
+        """Take the last turn, without waiting. Code that runs within an emit shares the turn of that emit.
 
         An emit that finds a dead client runs the handler of `disconnect`, which often emits too.
         With `ends_emit`, the caller is no such code, but the last step of the emit itself.
         """
-        outer = _current_place.get()
+        outer = _current_turn.get()
         if outer is not None and outer in self._running:
-            if not ends_emit or outer.value is not None:  # a place holds only one value
+            if not ends_emit or outer.value is not None:  # a turn holds only one value
                 outer.is_shared = True
             yield outer
             return
-        place = Place(self._new_event(), monotonic())
+        turn = Turn(self._new_event(), monotonic())
         try:
-            _current_place.set(place)
-            self._running.add(place)
+            _current_turn.set(turn)
+            self._running.add(turn)
             with self._lock:
-                self._places.append(place)
+                self._turns.append(turn)
                 self._wake_first()
-            yield place
+            yield turn
         finally:
-            if not place.is_published:  # saves a search through the whole line
-                self._remove(place)
-            self._running.discard(place)
-            _current_place.set(outer)
+            if not turn.is_published:  # saves a search through the whole line
+                self._remove(turn)
+            self._running.discard(turn)
+            _current_turn.set(outer)
 
     @contextmanager
-    def publishing(self, place: Place[Event]) -> Iterator[None]:
+    def publishing(self, turn: Turn[Event]) -> Iterator[None]:
         """Surround the publish of a woken emit, so that in an outage the emits do not time out one after another."""
-        if place.earlier_error is not None:
-            raise copy(place.earlier_error) from place.earlier_error
+        if turn.earlier_error is not None:
+            raise copy(turn.earlier_error) from turn.earlier_error
         started_at = monotonic()
-        place.is_delivering = False
+        turn.is_delivering = False
         try:
             yield
         except (StoreBusy, SQLAlchemyError, OSError) as error:
@@ -126,30 +126,30 @@ class _EmitLine[Event: (threading.Event, asyncio.Event)]:
                 self._share_error(error, started_at)
             raise
         finally:
-            place.is_delivering = True  # an emit that shares the place can still be serving its clients
+            turn.is_delivering = True  # an emit that shares the turn can still be serving its clients
 
-    def _start_batch(self, first: Place[Event], value: bytes) -> _Batch[Event] | None:
+    def _start_batch(self, first: Turn[Event], value: bytes) -> _Batch[Event] | None:
         """Collect the emits that are ready behind the first emit. Returns None if there are none."""
         with self._lock:
-            if not self._places or self._places[0] is not first:  # the line has gone on without this emit
+            if not self._turns or self._turns[0] is not first:  # the line has gone on without this emit
                 return None
             values = [value]
             followers = []
             size = len(value)
-            for place in islice(self._places, 1, BATCH_EMITS):
-                if place.value is None or size + len(place.value) > BATCH_BYTES:
+            for turn in islice(self._turns, 1, BATCH_EMITS):
+                if turn.value is None or size + len(turn.value) > BATCH_BYTES:
                     break
-                size += len(place.value)
-                values.append(place.value)
-                followers.append(place)
+                size += len(turn.value)
+                values.append(turn.value)
+                followers.append(turn)
             if not followers:
                 return None
             unknown_outcome = QstoreError(_UNKNOWN_OUTCOME)  # StoreBusy would promise that nothing was changed
             for follower in followers:  # whatever wakes a follower from now on, it must not publish again
                 follower.earlier_error = unknown_outcome
-            batch = _Batch(values, followers, Place(self._new_event(), first.taken_at, is_delivering=False))
-            batch.place.woken.set()  # cancelling the first emit must not restart `LONGEST_PUBLISH`
-            self._places.insert(1, batch.place)
+            batch = _Batch(values, followers, Turn(self._new_event(), first.taken_at, is_delivering=False))
+            batch.turn.woken.set()  # cancelling the first emit must not restart `LONGEST_PUBLISH`
+            self._turns.insert(1, batch.turn)
             return batch
 
     def _end_batch(self, batch: _Batch[Event], error: BaseException | None) -> None:
@@ -164,41 +164,41 @@ class _EmitLine[Event: (threading.Event, asyncio.Event)]:
                 elif isinstance(error, Exception):
                     follower.earlier_error = error
                 self._remove(follower)
-            self._remove(batch.place)
+            self._remove(batch.turn)
 
     def _end_stall(self) -> None:
         """Go on without a first emit that hangs. A handler that it runs can even be waiting for a later emit."""
         with self._lock:
-            if not self._places:
+            if not self._turns:
                 return
-            first = self._places[0]
+            first = self._turns[0]
             seconds = monotonic() - self._advanced_at
             if first.is_delivering and seconds >= LONGEST_DELIVERY:
                 self._remove(first)
             elif seconds >= LONGEST_PUBLISH:
-                while self._places:
-                    self._places.popleft().woken.set()
+                while self._turns:
+                    self._turns.popleft().woken.set()
 
     def _share_error(self, error: Exception, started_at: float) -> None:
         """Fail the emits that are as old as a failed publish. For a later one, the database can still be in time."""
         with self._lock:
-            while self._places and self._places[0].taken_at <= started_at:
-                place = self._places.popleft()
-                place.earlier_error = error
-                place.woken.set()
+            while self._turns and self._turns[0].taken_at <= started_at:
+                turn = self._turns.popleft()
+                turn.earlier_error = error
+                turn.woken.set()
             self._wake_first()
 
-    def _remove(self, place: Place[Event]) -> None:
+    def _remove(self, turn: Turn[Event]) -> None:
         with self._lock:
-            if place in self._places:
-                self._places.remove(place)
-            place.woken.set()
+            if turn in self._turns:
+                self._turns.remove(turn)
+            turn.woken.set()
             self._wake_first()
 
     def _wake_first(self) -> None:
-        if self._places and not self._places[0].woken.is_set():
+        if self._turns and not self._turns[0].woken.is_set():
             self._advanced_at = monotonic()
-            self._places[0].woken.set()
+            self._turns[0].woken.set()
 
 
 class EmitLine(_EmitLine[threading.Event]):
@@ -207,12 +207,12 @@ class EmitLine(_EmitLine[threading.Event]):
     def __init__(self) -> None:
         super().__init__(threading.Event)
 
-    def wait(self, place: Place[threading.Event]) -> None:
+    def wait(self, turn: Turn[threading.Event]) -> None:
         """Wait for the earlier emits."""
-        while not place.woken.wait(CHECK_INTERVAL):
+        while not turn.woken.wait(CHECK_INTERVAL):
             self._end_stall()
 
-    def write_batch(self, first: Place[threading.Event], value: bytes, write: Callable[[list[bytes]], None]) -> None:
+    def write_batch(self, first: Turn[threading.Event], value: bytes, write: Callable[[list[bytes]], None]) -> None:
         """Write the value of a woken emit, and the values that are ready behind it."""
         batch = self._start_batch(first, value)
         if batch is None:
@@ -254,17 +254,17 @@ class AsyncEmitLine(_EmitLine[asyncio.Event]):
         super().__init__(asyncio.Event)
         self._writes: set[asyncio.Task[None]] = set()  # the event loop keeps only weak references
 
-    async def wait(self, place: Place[asyncio.Event]) -> None:
+    async def wait(self, turn: Turn[asyncio.Event]) -> None:
         """Wait for the earlier emits."""
-        while not place.woken.is_set():
+        while not turn.woken.is_set():
             try:
                 async with asyncio.timeout(CHECK_INTERVAL):
-                    await place.woken.wait()
+                    await turn.woken.wait()
             except TimeoutError:
                 self._end_stall()
 
     async def write_batch(
-        self, first: Place[asyncio.Event], value: bytes, write: Callable[[list[bytes]], Awaitable[None]]
+        self, first: Turn[asyncio.Event], value: bytes, write: Callable[[list[bytes]], Awaitable[None]]
     ) -> None:
         """As `EmitLine.write_batch`. If the emit is cancelled, the write goes on for its followers."""
         batch = self._start_batch(first, value)

@@ -21,7 +21,7 @@ from sqlalchemy import URL
 from qstore.backends import commit_writes, servers
 from qstore.backends.urls import Target, of_store
 from qstore.common.validation import check_text
-from qstore.contrib.emit_order import AsyncEmitLine, EmitLine, Place
+from qstore.contrib.emit_order import AsyncEmitLine, EmitLine, Turn
 from qstore.contrib.shared_stores import POOL_SIZE, LazyStore, store_at
 from qstore.errors import EntriesMissed, InvalidInput, InvalidType, UndecodableValue
 from qstore.localkv import AsyncLocalKvRepository, AsyncTopic, LocalKvRepository, Topic, TopicEntry
@@ -186,7 +186,7 @@ class QstoreManager(PubSubManager):  # type: ignore[misc]  # python-socketio has
         **kwargs: Any,
     ) -> Any:
         """As in python-socketio. Other servers get overlapping emits in the order of their calls."""
-        with self._emit_line().place():
+        with self._emit_line().turn():
             return super().emit(
                 event, data, namespace=namespace, room=room, skip_sid=skip_sid, callback=callback, to=to, **kwargs
             )
@@ -204,20 +204,20 @@ class QstoreManager(PubSubManager):  # type: ignore[misc]  # python-socketio has
     def _publish(self, data: dict[str, Any]) -> None:
         emitted = _Emitted(time.time(), self.json.dumps(data))
         line = self._emit_line()
-        with line.place(ends_emit=_is_emit(data)) as place:
-            if self._can_batch and not place.is_shared:
-                self._publish_in_batch(line, place, _ENCODER.encode(emitted))
+        with line.turn(ends_emit=_is_emit(data)) as turn:
+            if self._can_batch and not turn.is_shared:
+                self._publish_in_batch(line, turn, _ENCODER.encode(emitted))
                 return
-            line.wait(place)
-            with line.publishing(place):
+            line.wait(turn)
+            with line.publishing(turn):
                 self._topic().publish(emitted)
 
-    def _publish_in_batch(self, line: EmitLine, place: Place[threading.Event], value: bytes) -> None:
-        place.value = value
-        line.wait(place)
-        if not place.is_published:
-            with line.publishing(place):
-                line.write_batch(place, value, partial(publish_encoded, self._topic()))
+    def _publish_in_batch(self, line: EmitLine, turn: Turn[threading.Event], value: bytes) -> None:
+        turn.value = value
+        line.wait(turn)
+        if not turn.is_published:
+            with line.publishing(turn):
+                line.write_batch(turn, value, partial(publish_encoded, self._topic()))
 
     def _listen(self) -> Iterator[str]:
         cursor = self._cursor
@@ -292,8 +292,8 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
             self.thread = None
             self.server.manager_initialized = False  # the next client starts a new listener
         line = self._emit_line()
-        with line.place() as place:
-            await line.wait(place)  # a waiting emit would open the store again
+        with line.turn() as turn:
+            await line.wait(turn)  # a waiting emit would open the store again
         if self._owns_store and not isinstance(self._store, URL):
             await self._store.close()
             self._store = of_store(self._target, "localkv", pooled=self._pooled)
@@ -311,7 +311,7 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
         **kwargs: Any,
     ) -> Any:
         """As in python-socketio. Other servers get overlapping emits in the order of their calls."""
-        with self._emit_line().place():
+        with self._emit_line().turn():
             return await super().emit(
                 event, data, namespace=namespace, room=room, skip_sid=skip_sid, callback=callback, to=to, **kwargs
             )
@@ -335,22 +335,22 @@ class AsyncQstoreManager(AsyncPubSubManager):  # type: ignore[misc]  # python-so
     async def _publish(self, data: dict[str, Any]) -> None:
         emitted = _Emitted(time.time(), self.json.dumps(data))
         line = self._emit_line()
-        with line.place(ends_emit=_is_emit(data)) as place:
-            if self._can_batch and not place.is_shared:
-                await self._publish_in_batch(line, place, _ENCODER.encode(emitted))
+        with line.turn(ends_emit=_is_emit(data)) as turn:
+            if self._can_batch and not turn.is_shared:
+                await self._publish_in_batch(line, turn, _ENCODER.encode(emitted))
                 return
-            await line.wait(place)
-            with line.publishing(place):
+            await line.wait(turn)
+            with line.publishing(turn):
                 topic = await self._topic()
                 await topic.publish(emitted)
 
-    async def _publish_in_batch(self, line: AsyncEmitLine, place: Place[asyncio.Event], value: bytes) -> None:
-        place.value = value
-        await line.wait(place)
-        if not place.is_published:
-            with line.publishing(place):
+    async def _publish_in_batch(self, line: AsyncEmitLine, turn: Turn[asyncio.Event], value: bytes) -> None:
+        turn.value = value
+        await line.wait(turn)
+        if not turn.is_published:
+            with line.publishing(turn):
                 topic = await self._topic()
-                await line.write_batch(place, value, partial(publish_encoded, topic))
+                await line.write_batch(turn, value, partial(publish_encoded, topic))
 
     async def _listen(self) -> AsyncIterator[str]:
         cursor = self._cursor

@@ -119,9 +119,9 @@ def emitter(request, tmp_path, monkeypatch):
     emitter.manager = emitter.manager_class(tmp_path, write_only=True)
     wait = emitter.line_class.wait
 
-    def report_and_wait(line, place):
-        emitter.waiting.put(place)
-        return wait(line, place)
+    def report_and_wait(line, turn):
+        emitter.waiting.put(turn)
+        return wait(line, turn)
 
     monkeypatch.setattr(emitter.line_class, "wait", report_and_wait)
     monkeypatch.setattr(publishing, "publish_now", emitter.write)

@@ -65,20 +65,20 @@ class LockQueue:
         started = time.monotonic()
         if self.try_begin(execute):
             return
-        place = QUEUE_SLOTS
+        position = QUEUE_SLOTS
         try:
             while (waited := time.monotonic() - started) < timeout:
-                while self._fair and place > 0 and self._lock_byte(place - 1):
-                    self._unlock_byte(place)
-                    place -= 1
-                time.sleep(0.0005 if place == 0 else 0.001)
-                may_try = place == 0 or waited >= QUEUE_TIMEOUT or not self._fair
+                while self._fair and position > 0 and self._lock_byte(position - 1):
+                    self._unlock_byte(position)
+                    position -= 1
+                time.sleep(0.0005 if position == 0 else 0.001)
+                may_try = position == 0 or waited >= QUEUE_TIMEOUT or not self._fair
                 if may_try and self.try_begin(execute, ignore_queue=True):
                     # If the first process in the queue is stopped, do not wait for it again soon.
-                    self._slice_ends = time.monotonic() + (TIME_SLICE if place == 0 else 1.0)
+                    self._slice_ends = time.monotonic() + (TIME_SLICE if position == 0 else 1.0)
                     return
         finally:
-            self._unlock_byte(place)
+            self._unlock_byte(position)
         execute("BEGIN IMMEDIATE")
 
     def close(self) -> None:

@@ -175,7 +175,7 @@ DEAD_LETTER = Statement("""
       FROM {messages} WHERE id = :id AND receipt_handle = :receipt
 """)
 
-# With visible_at = enqueued_at, the message counts as a new one, and has its old place.
+# With visible_at = enqueued_at, the message counts as a new one, and has its old position.
 REDRIVE = range_or_list("""
     INSERT INTO {messages} (id, payload_type, payload_data, enqueued_at, visible_at, attempt)
     SELECT id, payload_type, payload_data, enqueued_at, min(enqueued_at, :now), 0

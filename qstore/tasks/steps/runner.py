@@ -15,7 +15,7 @@ from qstore.tasks.steps.caught import CaughtErrors
 from qstore.tasks.steps.checkpoints import Checkpoints
 from qstore.tasks.steps.retries import StepRetries
 from qstore.tasks.steps.state import RunState
-from qstore.tasks.steps.strict import with_place
+from qstore.tasks.steps.strict import with_position
 from qstore.tasks.steps.undos import Undos
 from qstore.worker.deciding import Outcome
 from qstore.worker.outcomes import Interrupted, storable
@@ -51,13 +51,13 @@ class StepRunner:
         options: MessageOptions | None,
         *,
         is_undoable: bool = False,
-        place: str | None = None,
+        position: str | None = None,
     ) -> Checkpoint:
         """Run a step, with its retries if it has options. Returns the checkpoint of its result or of its last error.
 
-        `place` is stored in that checkpoint, for `strict_replay`.
+        `position` is stored in that checkpoint, for `strict_replay`.
         """
-        run_once = partial(self._run_once, name, result, call, is_undoable=is_undoable, place=place)
+        run_once = partial(self._run_once, name, result, call, is_undoable=is_undoable, position=position)
         if options is None:
             outcome = run_once()
         else:
@@ -92,7 +92,7 @@ class StepRunner:
         return StepFailure(name, storable(error[:LONGEST_ERROR]), float(started_at), float(max(started_at, ended_at)))
 
     def _run_once(
-        self, name: str, result: Parameters, call: Callable[[], Any], *, is_undoable: bool, place: str | None
+        self, name: str, result: Parameters, call: Callable[[], Any], *, is_undoable: bool, position: str | None
     ) -> Checkpoint:
         """Run a step, and store its result or return its error. Errors of its flush and its commit count as its own.
 
@@ -117,7 +117,7 @@ class StepRunner:
             encoded = results.encode(name, result, value, self._max_payload, checkpoints)
             self._refuse_lost_changes()
             step = Checkpoint(name, "step", encoded, checkpoints.now(), started_at)
-            step = with_place(step, place)
+            step = with_position(step, position)
             if is_undoable:
                 step = with_undo(step)
             outcome = checkpoints.store_result(step, self._undos.late_cancellation(step))
@@ -130,7 +130,7 @@ class StepRunner:
             if self._state.interruption is not None or self._errors.interrupts(error):
                 raise
             outcome = self._errors.add(name, error, started_at)
-            outcome = with_place(outcome, place)
+            outcome = with_position(outcome, position)
             if not self._undos.have_begun:
                 self._last_error = outcome
         finally:
