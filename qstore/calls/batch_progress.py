@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 
 from sqlalchemy import Connection, func, select
 
+from qstore.calls.locations import Location, connected, stored_name
 from qstore.calls.outcomes import CHUNK
-from qstore.calls.places import Place, connected, stored_name
 from qstore.calls.records import Progress
 from qstore.calls.rows import table
 from qstore.calls.stores import in_batches
@@ -14,7 +14,7 @@ from qstore.formats.format import DEAD_LETTERS
 from qstore.stores import ACTIVITY, STORES
 
 
-def progress_of_dependencies(queue: Place, id: int, queues: Mapping[str, Place]) -> Progress | None:
+def progress_of_dependencies(queue: Location, id: int, queues: Mapping[str, Location]) -> Progress | None:
     """Return the progress of a parked call, or None unless it waits for calls. `queues`: by their stored names.
 
     A dead dependency has not ended, unless the call starts despite it. Nor has one in a queue that `queues` lacks.
@@ -39,7 +39,7 @@ def _may_lack_ended_calls(reason: str, waits_for: str) -> bool:
     return reason == "after" or ", and up to " in waits_for
 
 
-def _count(connection: Connection, queue: Place, tables: Sequence[str], ids: Sequence[int]) -> int:
+def _count(connection: Connection, queue: Location, tables: Sequence[str], ids: Sequence[int]) -> int:
     """Count the ids that are in one of these tables of a queue."""
     keys = [table(queue.naming, queue.store, name, STORES[queue.store].key).c[0] for name in tables]
     count = 0

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from sqlalchemy import literal_column, select, union_all
 
-from qstore.calls.places import Place, connected, rows_in
+from qstore.calls.locations import Location, connected, rows_in
 from qstore.calls.rows import Part
 from qstore.calls.stored import StoredCall
 from qstore.calls.stores import Table, in_batches
@@ -38,7 +38,7 @@ def by_size(ids: Sequence[int], sizes: Mapping[int, int]) -> Iterator[list[int]]
         yield batch
 
 
-def batches_in(queue: Place, ids: Sequence[int]) -> Iterator[Sequence[int]]:
+def batches_in(queue: Location, ids: Sequence[int]) -> Iterator[Sequence[int]]:
     """Split the ids of messages and dead letters into batches, and keep their order."""
     if len(ids) == 1:
         yield ids
@@ -51,7 +51,7 @@ def batches_in(queue: Place, ids: Sequence[int]) -> Iterator[Sequence[int]]:
         yield from by_size(some, sizes)
 
 
-def read_calls(queue: Place, part: Part, ids: Sequence[int]) -> list[StoredCall]:
+def read_calls(queue: Location, part: Part, ids: Sequence[int]) -> list[StoredCall]:
     """Return the calls of a batch that are in the table of a part: that of the messages, or of the dead letters."""
     query = select(part.id, undecoded(part.json)).where(part.id.in_(ids)).order_by(part.id)
     with connected(queue) as connection:
@@ -59,7 +59,7 @@ def read_calls(queue: Place, part: Part, ids: Sequence[int]) -> list[StoredCall]
     return [call for call in calls if call is not None]
 
 
-def calls_in(queue: Place, part: Part, sizes: Mapping[int, int]) -> Iterator[StoredCall]:
+def calls_in(queue: Location, part: Part, sizes: Mapping[int, int]) -> Iterator[StoredCall]:
     """As `read_calls`, for any number of calls. `sizes`: the bytes of each call, by its id."""
     for some in in_batches(list(sizes), BATCH):
         for ids in by_size(some, sizes):

@@ -23,7 +23,7 @@ class CommitMarks(Table):
 
     def replace_in_dead_letter(self, call: StoredCall) -> None:
         """Replace the mark of a call, if it has one, in the transaction that has made its dead letter."""
-        table, column, of_call = self._place(call, "dead_letters")
+        table, column, of_call = self._location(call, "dead_letters")
         for (text,) in self._returning(f"SELECT {column} FROM {table} WHERE {of_call}", id=call.id):
             dead = StoredCall.parse(call.queue, call.id, text)
             if dead is not None and dead.is_marked:
@@ -31,16 +31,16 @@ class CommitMarks(Table):
 
     def uncount_claim(self, call: StoredCall) -> None:
         """Subtract from the attempts of a dead letter the claim that has found the mark, and has started no task."""
-        table, _, of_call = self._place(call, "dead_letters")
+        table, _, of_call = self._location(call, "dead_letters")
         self._change(f"UPDATE {table} SET attempts = attempts - 1 WHERE {of_call} AND attempts > 1", id=call.id)
 
     def _update(self, call: StoredCall, table_name: str, json: str) -> None:
-        table, column, of_call = self._place(call, table_name)
+        table, column, of_call = self._location(call, table_name)
         self._change(
             f"UPDATE {table} SET {column} = {self._sql.as_text(':json')} WHERE {of_call}", id=call.id, json=json
         )
 
-    def _place(self, call: StoredCall, table_name: str) -> tuple[str, str, str]:
+    def _location(self, call: StoredCall, table_name: str) -> tuple[str, str, str]:
         """Return the SQL for a table of the call's queue, for its column with the JSON, and for the row `:id`."""
         key, [table] = self._stores.tables_of(call.queue, table_name)
         column = "event" if is_transport(key) else "payload_data"

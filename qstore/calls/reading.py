@@ -1,7 +1,7 @@
 """`CallReader`: asks about the calls of some queues and finds them, without the application's code.
 
-A `Place` is a store's tables together with a bind. A *mount* is a set of stores that share one localkv and one activity
-store. The *revision for calls* is the migration that adds the tables for calls to that activity store.
+A `Location` is a store's tables together with a bind. A *mount* is a set of stores that share one localkv and one
+activity store. The *revision for calls* is the migration that adds the tables for calls to that activity store.
 """
 
 import time
@@ -20,8 +20,8 @@ from qstore.calls.batch_progress import progress_of_dependencies
 from qstore.calls.batches import BATCH
 from qstore.calls.causes import BY_CANCEL, Cause, cause_key
 from qstore.calls.filter import CallFilter, nested_name_error
+from qstore.calls.locations import Location, connected, rows_in, stored_name
 from qstore.calls.origins import Origin, SentCall, decode_sent
-from qstore.calls.places import Place, connected, rows_in, stored_name
 from qstore.calls.records import CallPage, CallStatus, Progress, parse_ref
 from qstore.calls.rows import table
 from qstore.calls.search import Scan
@@ -49,7 +49,7 @@ ALL = CallFilter()
 class _Located(NamedTuple):
     """The queue and the id that a ref names."""
 
-    queue: Place
+    queue: Location
     id: int
 
     @property
@@ -59,15 +59,15 @@ class _Located(NamedTuple):
 
 
 class CallReader:
-    """Reads and finds the calls in some stores, such as `view.places`.
+    """Reads and finds the calls in some stores, such as `view.locations`.
 
     The binds must be sync. Each method raises a FormatError if a queue that it reads lacks the revision for calls.
     """
 
-    def __init__(self, places: Iterable[Place], clock: Clock | None = None) -> None:
-        self._places = list(places)
+    def __init__(self, locations: Iterable[Location], clock: Clock | None = None) -> None:
+        self._locations = list(locations)
         self._clock = clock
-        self._queues = {place.name: place for place in self._places if place.store in QUEUES}
+        self._queues = {location.name: location for location in self._locations if location.store in QUEUES}
 
     def status(self, ref: str) -> CallStatus | None:
         """Return what is known about a call, or None."""
@@ -252,7 +252,7 @@ class CallReader:
                 if not page.calls and not page.is_cut:
                     raise nested_name_error(name)
 
-    def _checkpoints(self, queue: Place, ids: Sequence[int]) -> tuple[dict[int, list[Checkpoint]], float]:
+    def _checkpoints(self, queue: Location, ids: Sequence[int]) -> tuple[dict[int, list[Checkpoint]], float]:
         """Return the checkpoints of the calls that have any, and in that case also the time of the store."""
         names = COLUMNS.split(", ")
         steps = table(queue.mount, ACTIVITY.name, "steps", "queue", "message_id", *names).c
@@ -267,7 +267,7 @@ class CallReader:
         now = float(rows[0][0])
         return checkpoints, now
 
-    def _queues_to_search(self, filter: CallFilter) -> list[Place]:
+    def _queues_to_search(self, filter: CallFilter) -> list[Location]:
         """Return the queues that a search with this filter reads.
 
         If there are named queues, an unnamed queue without the revision for calls is left out, and is no error.
@@ -290,14 +290,14 @@ class CallReader:
         [(queue, [id])] = named
         return _Located(queue, id)
 
-    def _ids_by_queue(self, refs: Iterable[str]) -> list[tuple[Place, list[int]]]:
+    def _ids_by_queue(self, refs: Iterable[str]) -> list[tuple[Location, list[int]]]:
         """Return each known queue that these refs name, with its sorted ids."""
         ids: dict[str, set[int]] = {}
         for name, id in filter(None, map(parse_ref, check_list("refs", refs, "refs"))):
             ids.setdefault(name, set()).add(id)
         return [(queue, sorted(ids[name])) for name, queue in self._queues.items() if name in ids]
 
-    def _require_revision(self, queues: Sequence[Place]) -> None:
+    def _require_revision(self, queues: Sequence[Location]) -> None:
         """Raise FormatError if a queue lacks the revision for calls."""
         one_for_each_mount = {(id(queue.bind), queue.mount): queue for queue in queues}
         for queue in one_for_each_mount.values():
@@ -318,15 +318,15 @@ class CallReader:
                     reported[call.ref] = Progress(fields["done"], fields.get("of"), fields.get("note"))
         return [replace(call, progress=reported[call.ref]) if call.ref in reported else call for call in calls]
 
-    def _localkv(self, queue: Place) -> Place | None:
+    def _localkv(self, queue: Location) -> Location | None:
         """Return the localkv of a queue's mount, if this reader has it."""
-        for place in self._places:
-            is_in_mount = place.bind is queue.bind and place.naming == queue.mount
-            if is_in_mount and place.store == LOCALKV.name:
-                return place
+        for location in self._locations:
+            is_in_mount = location.bind is queue.bind and location.naming == queue.mount
+            if is_in_mount and location.store == LOCALKV.name:
+                return location
         return None
 
-    def _shown_ref(self, beside: Place, stored: str) -> str:
+    def _shown_ref(self, beside: Location, stored: str) -> str:
         """Return a stored ref with the name that this reader has for its queue.
 
         The ref was read in the mount of the queue `beside`. A view of several mounts has longer names for its queues.
@@ -338,7 +338,7 @@ class CallReader:
                 return f"{queue.name}:{id}"
         return stored
 
-    def _values_under(self, queue: Place, prefix: str, limit: int) -> list[bytes]:
+    def _values_under(self, queue: Location, prefix: str, limit: int) -> list[bytes]:
         """Return the first `limit` unexpired values whose keys have this prefix, in the localkv of a queue's mount."""
         localkv = self._localkv(queue)
         if localkv is None:
@@ -349,10 +349,10 @@ class CallReader:
         with connected(localkv) as connection:
             return [bytes(value) for value in connection.scalars(query)]
 
-    def _value(self, queue: Place, key: str) -> bytes | None:
+    def _value(self, queue: Location, key: str) -> bytes | None:
         return self._values(queue, [key]).get(key)
 
-    def _values(self, queue: Place, keys: list[str]) -> dict[str, bytes]:
+    def _values(self, queue: Location, keys: list[str]) -> dict[str, bytes]:
         """Return the values of these keys in the localkv of a queue's mount."""
         if not keys:
             return {}
@@ -369,7 +369,7 @@ class CallReader:
         return values
 
 
-def _has_revision(queue: Place) -> bool:
+def _has_revision(queue: Location) -> bool:
     """Whether the mount of a queue has the revision for calls.
 
     This inspects a plain connection. On SQLite, a repository would begin the caller's transaction, whose next write

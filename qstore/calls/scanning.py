@@ -13,7 +13,7 @@ from sqlalchemy import Executable, inspect, select
 from qstore.backends.binds import Bind
 from qstore.backends.database.errors import display_name
 from qstore.calls.batches import by_size, read_calls
-from qstore.calls.places import MountedPlace, connected, rows_in
+from qstore.calls.locations import MountedLocation, connected, rows_in
 from qstore.calls.rows import Part, table
 from qstore.calls.stored import StoredCall
 from qstore.common.clock import Clock
@@ -54,7 +54,7 @@ class MountScan:
         # A new table for each page would fill the engine's cache of compiled statements.
         self._steps = table(mount, ACTIVITY.name, "steps", "queue", "message_id")
         self._parked = table(mount, ACTIVITY.name, "parked", "queue", "message_id", "calls")
-        with connected(MountedPlace(LOCALKV.name, LOCALKV.name, mount, mount, bind)) as connection:
+        with connected(MountedLocation(LOCALKV.name, LOCALKV.name, mount, mount, bind)) as connection:
             schema = mount.translated(connection.get_execution_options()).schema
             tables = inspect(connection).get_table_names(schema=schema)
             database = display_name(connection.engine)
@@ -75,7 +75,7 @@ class MountScan:
         """Whether the database has a table of a store."""
         return naming.name(store, name).lower() in self._tables
 
-    def undeclared_queues(self) -> list[MountedPlace]:
+    def undeclared_queues(self) -> list[MountedLocation]:
         """Return the named queues that have tables in the database, but not in the application's metadata."""
         return [
             self.queue(listed.queue, listed.store)
@@ -83,11 +83,11 @@ class MountScan:
             if listed.queue is not None and listed.store not in listed.naming.mounted_stores()
         ]
 
-    def queue(self, name: str, store: str) -> MountedPlace:
+    def queue(self, name: str, store: str) -> MountedLocation:
         """Return a named queue of the mount."""
-        return MountedPlace(name, store, self._mount.for_queue(name), self._mount, self._bind)
+        return MountedLocation(name, store, self._mount.for_queue(name), self._mount, self._bind)
 
-    def pages(self, queue: MountedPlace) -> Iterator[Page]:
+    def pages(self, queue: MountedLocation) -> Iterator[Page]:
         """Yield the unfinished calls of a queue, and then its dead calls. A queue without tables has none."""
         if not self.has_table(queue.naming, queue.store, "messages"):
             return
@@ -100,7 +100,7 @@ class MountScan:
                 may_wait = [call.id for call in calls if call.has_dependencies or call.id in begun]
                 yield Page(calls, part is dead_letters, begun, self._awaited_queues(queue, may_wait), now)
 
-    def _awaited_queues(self, queue: MountedPlace, ids: list[int]) -> dict[int, list[str]]:
+    def _awaited_queues(self, queue: MountedLocation, ids: list[int]) -> dict[int, list[str]]:
         if not ids or not self.has_table(self._mount, ACTIVITY.name, "parked"):
             return {}
         parked = self._parked.c
@@ -108,7 +108,7 @@ class MountScan:
         query = select(parked.message_id, parked.calls).where(*is_in_page, parked.calls.is_not(None))
         return {id: list(json.loads(calls)) for id, calls in _read(queue, query)}
 
-    def _begun_among(self, queue: MountedPlace, calls: list[StoredCall]) -> set[int]:
+    def _begun_among(self, queue: MountedLocation, calls: list[StoredCall]) -> set[int]:
         if not calls or not self.has_table(self._mount, ACTIVITY.name, "steps"):
             return set()
         ids = {call.id for call in calls}
@@ -117,7 +117,7 @@ class MountScan:
         return ids & {id for (id,) in _read(queue, query.distinct())}
 
 
-def _calls_in(queue: MountedPlace, part: Part) -> Iterator[list[StoredCall]]:
+def _calls_in(queue: MountedLocation, part: Part) -> Iterator[list[StoredCall]]:
     """Yield the calls in one table, page by page. Placeholders and other messages without a `kind` are no calls."""
     # As a condition, `is_shown` could make PostgreSQL sort the whole table for each page.
     first_page = select(part.id, size_of(part.json), *part.is_shown).order_by(part.id).limit(PAGE)
@@ -133,6 +133,6 @@ def _calls_in(queue: MountedPlace, part: Part) -> Iterator[list[StoredCall]]:
         query = first_page.where(part.id > last_id)
 
 
-def _read(queue: MountedPlace, query: Executable) -> Sequence[Any]:
+def _read(queue: MountedLocation, query: Executable) -> Sequence[Any]:
     with connected(queue) as connection:
         return connection.execute(query).all()

@@ -11,7 +11,7 @@ from heapq import merge
 from itertools import islice
 
 from qstore.calls.filter import CallFilter
-from qstore.calls.places import Place
+from qstore.calls.locations import Location
 from qstore.calls.records import CallPage, CallStatus, parse_ref
 from qstore.calls.search import MOST, Scan
 from qstore.common.clock import Clock
@@ -42,7 +42,7 @@ class _Matches:
 
 
 def page(
-    queues: Sequence[Place], clock: Clock | None, filter: CallFilter, limit: int, after: str | None, deadline: float
+    queues: Sequence[Location], clock: Clock | None, filter: CallFilter, limit: int, after: str | None, deadline: float
 ) -> CallPage:
     """Return the next page of matching calls of several queues. `deadline`: a time of `time.monotonic`.
 
@@ -79,7 +79,7 @@ def page(
 
 
 def _read(
-    queues: Sequence[Place],
+    queues: Sequence[Location],
     *,
     clock: Clock | None,
     filter: CallFilter,

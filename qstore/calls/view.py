@@ -23,7 +23,7 @@ from sqlalchemy import (
 
 from qstore.backends.dialects import sql_of
 from qstore.calls import times
-from qstore.calls.places import Tables, rows_in, stored_name
+from qstore.calls.locations import Tables, rows_in, stored_name
 from qstore.calls.rows import NO_TIME, History, Part, Sql, constant
 from qstore.formats.naming import Naming
 from qstore.orm import call_functions as sql

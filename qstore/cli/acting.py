@@ -20,14 +20,14 @@ _LONGEST_ARGUMENTS = 100
 
 
 def announce(
-    places: Sequence[StoreLocation], action: Action, selection: Selection, *, asks: bool = False
+    locations: Sequence[StoreLocation], action: Action, selection: Selection, *, asks: bool = False
 ) -> actions.Plan:
     """Print and return the plan. Arguments are printed only before a question, because stderr is often logged."""
-    plan = actions.plan(places, action, selection)
+    plan = actions.plan(locations, action, selection)
     for sentence in plan.effects.sentences():
         echo(sentence, err=True)
     if asks:
-        for call in Calls(places).statuses([call.ref for call in plan.effects.first_affected]):
+        for call in Calls(locations).statuses([call.ref for call in plan.effects.first_affected]):
             arguments = json.dumps(call.arguments, ensure_ascii=False)
             if len(arguments) > _LONGEST_ARGUMENTS:
                 arguments = f"{arguments[:_LONGEST_ARGUMENTS]}…"

@@ -43,9 +43,9 @@ class Changing:
         action = Action("retry", in_bulk=not self.ids)
         matches = self._matches()
         if self.most:
-            refused = actions.plan(self.view.places, action, matches).effects.unchanged
+            refused = actions.plan(self.view.locations, action, matches).effects.unchanged
             matches = matches.without(self._beyond_most(matches.without(refused)))
-        plan = announce(self.view.places, action, matches)
+        plan = announce(self.view.locations, action, matches)
         self._apply(action, plan.selection, plan.effects.unchanged)
         if plan.effects.unchanged and self.ids:
             raise typer.Exit(1)
@@ -59,7 +59,9 @@ class Changing:
             reasons = "waiting calls, unfinished workflows or pending undos" if keeps_awaited else "pending undos"
             echo(f"Keeping {counted(len(kept), 'dead call')} for {reasons}: {first_refs(kept)}.", err=True)
         matches = matches.without(kept)
-        selection = announce(self.view.places, action, matches.without(self._beyond_most(matches)), asks=asks).selection
+        selection = announce(
+            self.view.locations, action, matches.without(self._beyond_most(matches)), asks=asks
+        ).selection
         if asks and selection.count:
             self._confirm(selection)
             kept |= self._to_keep(selection, keeps_awaited=keeps_awaited)  # a call can have begun to wait meanwhile
@@ -75,7 +77,7 @@ class Changing:
             if self.ids:
                 selection.dead[queue.name] = ids_in(queue, "dead_letters", self.ids)
             else:
-                most = None if queue in task_queues(self.view.places) else self.most
+                most = None if queue in task_queues(self.view.locations) else self.most
                 selection.dead[queue.name] = {id for batch in letters.batches(most=most) for id in batch}
         return selection
 
@@ -87,8 +89,8 @@ class Changing:
 
     def _to_keep(self, matches: Selection, *, keeps_awaited: bool) -> set[CallId]:
         if keeps_awaited:
-            return needed_among(self.view.places, matches)
-        return set() if self.ids else set(pending_undos_among(self.view.places, matches))
+            return needed_among(self.view.locations, matches)
+        return set() if self.ids else set(pending_undos_among(self.view.locations, matches))
 
     def _confirm(self, selection: Selection) -> None:
         counts = {queue.name: len(selection.dead[queue.name]) for queue, _ in self.chosen}
@@ -101,11 +103,11 @@ class Changing:
         """Change the counted dead letters, and print a line for each queue."""
         done, left_as = ("deleted", "kept") if action.verb == "delete" else ("returned to the queue", "refused")
         left_counts = Counter(call.queue for call in left)
-        with writable(self.view, self.place, self.prefix, self.schema) as places:
+        with writable(self.view, self.place, self.prefix, self.schema) as locations:
             for queue, _ in self.chosen:
                 of_queue = Selection(counted_at=selection.counted_at)
                 of_queue.dead[queue.name] = selection.dead[queue.name]
-                changes = apply(places, action, of_queue)
+                changes = apply(locations, action, of_queue)
                 left_count = left_counts[queue.name] + len(changes.refusals)
                 fields, text = outcome(**{left_as: left_count}, skipped=skipped_among(of_queue, changes))
                 if self.json:

@@ -71,7 +71,7 @@ def explain(
 
 def _refuse_without_transport(view: View, group: str | None, seq: int | None) -> None:
     """Raise InvalidInput for a group or a seq if the only queues are localqueues. The view would advise Python code."""
-    stores = {place.store for place in view.places}
+    stores = {location.store for location in view.locations}
     if TRANSPORT.name in stores or LOCALQUEUE.name not in stores:
         return
     if seq is not None:
@@ -91,7 +91,7 @@ def _where_to_ask(view: View, asked: dict[str, Any]) -> list[tuple[str, dict[str
     if asked["ref"] is not None:
         return [("", asked)]
     store = TRANSPORT.name if asked["id"] is None else LOCALQUEUE.name
-    names = [each.name for each in view.places if each.store == store and each.label and asked["key"] is None]
+    names = [each.name for each in view.locations if each.store == store and each.label and asked["key"] is None]
     found = {name: view.explain(**asked, queue=name) for name in names}
     having = [name for name, each in found.items() if each.state != "absent"]
     having = having or [name for name, each in found.items() if "call_state" in each.data]

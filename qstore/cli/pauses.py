@@ -107,8 +107,8 @@ def echo_pause(found: dict[str, Any], place: str, prefix: str | None, schema: st
 
 def _pause_task(place: str, task: str, reason: str, prefix: str | None, schema: str | None, *, json: bool) -> None:
     with open_view(place, naming=naming_of(prefix, schema)) as view:
-        with writable(view, place, prefix, schema) as places:
-            pause_task(queues_of_one_mount(places, "tasks"), task, reason)
+        with writable(view, place, prefix, schema) as locations:
+            pause_task(queues_of_one_mount(locations, "tasks"), task, reason)
         pauses = [found for found in view.activity.paused_tasks() if found["task"] == task]
     for found in pauses:
         if json:
@@ -119,8 +119,8 @@ def _pause_task(place: str, task: str, reason: str, prefix: str | None, schema: 
 
 def _resume_task(place: str, task: str, prefix: str | None, schema: str | None, *, json: bool) -> None:
     with open_view(place, naming=naming_of(prefix, schema)) as view:
-        with writable(view, place, prefix, schema) as places:
-            was_paused = resume_task(queues_of_one_mount(places, "tasks"), task)
+        with writable(view, place, prefix, schema) as locations:
+            was_paused = resume_task(queues_of_one_mount(locations, "tasks"), task)
         still_paused = view.activity.paused_tasks()
     if json:
         print_json({"task": task, "paused": False, "resumed": was_paused})

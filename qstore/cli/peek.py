@@ -59,7 +59,7 @@ def peek(
       keys           the keys of a localkv
     """  # noqa: D301  click does not wrap the paragraph after \b
     with viewing(place, queue, prefix, schema) as view:
-        kinds = [what.value] if what else _default_kinds(view.places)
+        kinds = [what.value] if what else _default_kinds(view.locations)
         found = [view.peek(kind, most, prefix=prefix_of_keys) for kind in kinds]
     for rows in filter(None, found):
         if json:
@@ -71,8 +71,8 @@ def peek(
         typer.echo("no rows")
 
 
-def _default_kinds(places: Sequence[StoreLocation]) -> list[str]:
+def _default_kinds(locations: Sequence[StoreLocation]) -> list[str]:
     """Return the kinds of rows that `peek` shows by default."""
-    stores = [each for each in (*QUEUES.values(), LOCALKV) if any(place.kind is each for place in places)]
-    shown = [each for each in stores if each.is_queue] if any(place.label for place in places) else stores[:1]
+    stores = [each for each in (*QUEUES.values(), LOCALKV) if any(location.kind is each for location in locations)]
+    shown = [each for each in stores if each.is_queue] if any(location.label for location in locations) else stores[:1]
     return [each.rows_kind for each in shown]

@@ -82,8 +82,8 @@ def schedules(
             print_schedules(view, task, key_prefix, most, json=json)
             return
         [(action, key)] = actions.items()
-        with writable(view, target, prefix, schema) as places:
-            change_schedule(Operator(view, places), action, task, key, json=json)
+        with writable(view, target, prefix, schema) as locations:
+            change_schedule(Operator(view, locations), action, task, key, json=json)
 
 
 def _names_worker(target: str) -> bool:

@@ -100,9 +100,9 @@ def _all_pauses(view: View, found: list[Summary]) -> list[dict[str, Any]]:
 def _paused_tasks(view: View, found: list[Summary]) -> dict[str, list[dict[str, Any]]]:
     """Return the paused tasks by the names of the queues of their mount."""
     readable = {each.name for each in found if each.error is None}
-    queues = [place for place in view.places if place.queue and place.name in readable]
+    queues = [location for location in view.locations if location.queue and location.name in readable]
     paused: dict[str, list[dict[str, Any]]] = {}
-    for source in sources_of([Reader(place) for place in queues]):
+    for source in sources_of([Reader(location) for location in queues]):
         paused |= dict.fromkeys(source.names.values(), paused_tasks_of(source))
     return paused
 
@@ -112,14 +112,14 @@ def _as_json(view: View, found: list[Summary]) -> list[dict[str, Any]]:
     rows = []
     pauses = _pauses(view, found)
     paused_tasks = _paused_tasks(view, found)
-    for place, summary in zip(view.places, found, strict=True):
+    for location, summary in zip(view.locations, found, strict=True):
         row = asdict(summary)
-        row["queue"] = place.name if place.kind.is_queue else None
-        if place.kind.is_queue:
-            pause = pauses.get(place.name)
+        row["queue"] = location.name if location.kind.is_queue else None
+        if location.kind.is_queue:
+            pause = pauses.get(location.name)
             row["pause"] = pause and {"reason": pause["reason"], "paused_at": pause["paused_at"]}
-        if place.name in paused_tasks:
-            row["paused_tasks"] = paused_tasks[place.name]
+        if location.name in paused_tasks:
+            row["paused_tasks"] = paused_tasks[location.name]
         rows.append(row)
     return rows
 

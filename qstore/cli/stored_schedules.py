@@ -24,7 +24,7 @@ _UNCHANGED = {"pause": "active schedule", "resume": "paused schedule", "remove":
 def print_schedules(view: View, task: str | None, key_prefix: str, most: int, *, json: bool) -> None:
     """Print the schedules in code, and the first schedules that were made at run time."""
     of_code = in_code(view, task, key_prefix)
-    stores = task_localkvs(view.places)
+    stores = task_localkvs(view.locations)
     found = ({"store": each.name} | row for each in stores for row in matching(Reader(each), task, key_prefix))
     if json:
         for row in chain(({key: each[key] for key in _KEYS_IN_CODE} for each in of_code), islice(found, most)):

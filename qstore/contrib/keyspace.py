@@ -140,7 +140,7 @@ class Keyspace:
             in_sequence(self._bound.after_write(table_of(self.kv), sizes))
 
     def _warn_of_another_bound(self) -> None:
-        max_sizes = _max_sizes_at(_place_of(self.kv), self._prefix)
+        max_sizes = _max_sizes_at(_location_of(self.kv), self._prefix)
         if self._max_size in max_sizes:
             return
         max_sizes.append(self._max_size)
@@ -154,7 +154,7 @@ class Keyspace:
             )
 
 
-def _place_of(kv: LocalKvRepository) -> Hashable:
+def _location_of(kv: LocalKvRepository) -> Hashable:
     """Return a value that is equal for the repositories of one table, and keeps no engine alive."""
     database = table_of(kv).database
     schemas = database.engine.get_execution_options().get("schema_translate_map") or {}
@@ -162,6 +162,6 @@ def _place_of(kv: LocalKvRepository) -> Hashable:
 
 
 @lru_cache(maxsize=1000)
-def _max_sizes_at(_place: Hashable, _prefix: str) -> list[int | None]:
+def _max_sizes_at(_location: Hashable, _prefix: str) -> list[int | None]:
     """Return the list in which this process collects the different bounds of a prefix."""
     return []

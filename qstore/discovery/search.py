@@ -75,11 +75,11 @@ def open_stores(
     naming: Naming | None = None,
 ) -> list[StoreLocation]:
     """Open all stores of a target, in files of their own or mounted. InvalidInput if there are none."""
-    places = stores_at(target, closing, read_only=read_only, naming=naming)
-    if not places:
+    locations = stores_at(target, closing, read_only=read_only, naming=naming)
+    if not locations:
         advice = advice_on_schemas(target, naming)
         raise InvalidInput(field, f"expected a place with stores, found none in {display_target(target)}{advice}")
-    return places
+    return locations
 
 
 def stores_at(
@@ -90,13 +90,13 @@ def stores_at(
     for url in urls_at(target):
         engine = open_engine(url, read_only=True)  # opening for writing would change another application's file
         closing.callback(engine.dispose)
-        places, refusals = _search_database(engine, naming)
-        if refusals and not places:
+        locations, refusals = _search_database(engine, naming)
+        if refusals and not locations:
             raise _no_store_error(naming, refusals, display_name(engine))
-        if places and not read_only:
-            engine = open_engine(url) if places[0].naming.native else open_application(url)
+        if locations and not read_only:
+            engine = open_engine(url) if locations[0].naming.native else open_application(url)
             closing.callback(engine.dispose)
-        opened += [replace(place, bind=engine) for place in places]
+        opened += [replace(location, bind=engine) for location in locations]
     return with_unique_names(opened)
 
 
@@ -115,10 +115,10 @@ def find_stores(bind: Bind, naming: Naming | None = None) -> list[StoreLocation]
     Without a naming, this finds the mounted stores of all prefixes, or the native store of a file. With a naming, it
     finds the stores and the named queues of this mount.
     """
-    places, refusals = _search_database(bind, naming)
-    if not places:
+    locations, refusals = _search_database(bind, naming)
+    if not locations:
         raise _no_store_error(naming, refusals, display_name(engine_of(bind, naming)), _other_schemas(bind, naming))
-    return places
+    return locations
 
 
 def advice_on_schemas(target: Target, naming: Naming | None) -> str:
@@ -164,10 +164,10 @@ def _search_database(bind: Bind, naming: Naming | None) -> tuple[list[StoreLocat
     target = display_name(engine)
     refusals: list[FormatError] = []
     with translating_errors(target), _reading_one_snapshot(bind, naming) as connection:
-        places = [] if naming is not None and naming.native else list(_mounted_stores(bind, connection, naming))
-        if not places and (naming is None or naming.native):
-            places = list(_native_store(bind, connection, naming or NATIVE, refusals))
-    return (with_unique_names(places), []) if places else ([], refusals)
+        locations = [] if naming is not None and naming.native else list(_mounted_stores(bind, connection, naming))
+        if not locations and (naming is None or naming.native):
+            locations = list(_native_store(bind, connection, naming or NATIVE, refusals))
+    return (with_unique_names(locations), []) if locations else ([], refusals)
 
 
 @contextmanager

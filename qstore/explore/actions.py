@@ -27,12 +27,12 @@ class Plan:
 
 
 def plan(
-    places: Sequence[StoreLocation], action: Action, selection: Selection, most_waiters: int | None = None
+    locations: Sequence[StoreLocation], action: Action, selection: Selection, most_waiters: int | None = None
 ) -> Plan:
     """Count the calls that an action would change now, and find out what that sets in motion. This only reads."""
-    counted_at = Reader(places[0]).now()
+    counted_at = Reader(locations[0]).now()
     try:
-        effects = effects_of(places, action, selection, most_waiters)
+        effects = effects_of(locations, action, selection, most_waiters)
     except Exception as error:  # noqa: BLE001  such as a missing privilege, which the action itself may not need
         _log.debug("the effects of %s are unknown", action.verb, exc_info=True)
         effects = Effects(action, failure=hide_passwords(in_one_line(error)))

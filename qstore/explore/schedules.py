@@ -28,9 +28,9 @@ def in_code(view: View, task: str | None, prefix: str) -> list[dict[str, Any]]:
     return [it for it in view.browse.schedules() if task in (None, it["task"]) and it["name"].startswith(prefix)]
 
 
-def chosen_localkv(places: Sequence[StoreLocation], name: str | None) -> StoreLocation:
+def chosen_localkv(locations: Sequence[StoreLocation], name: str | None) -> StoreLocation:
     """Return the localkv of tasks with this name, or else the only one."""
-    stores = {each.name: each for each in task_localkvs(places)}
+    stores = {each.name: each for each in task_localkvs(locations)}
     if not stores:
         raise InvalidInput("PLACE", "expected the database of an application with tasks, found no queue of tasks")
     if name is None and len(stores) > 1:

@@ -7,8 +7,8 @@ from typing import Any
 from qstore.activity.records import LONGEST_NAME
 from qstore.calls import pausing
 from qstore.calls.filter import CallFilter
+from qstore.calls.locations import stored_name
 from qstore.calls.operations import Calls
-from qstore.calls.places import stored_name
 from qstore.calls.stores import CallStores
 from qstore.common.validation import check_text
 from qstore.discovery import StoreLocation

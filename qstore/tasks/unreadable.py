@@ -10,7 +10,7 @@ from typing import Any, Literal, NamedTuple, overload
 
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.binds import Bind
-from qstore.calls.places import MountedPlace
+from qstore.calls.locations import MountedLocation
 from qstore.calls.scanning import PAGE, MountScan, Page
 from qstore.calls.schedules import paging
 from qstore.calls.schedules.keys import ScheduleId
@@ -218,7 +218,7 @@ class Check:
             return _Problem(Cause.SCHEDULE, str(error))
         return problem
 
-    def _problem_of_queue(self, queue: MountedPlace, call: StoredCall) -> _Problem | None:
+    def _problem_of_queue(self, queue: MountedLocation, call: StoredCall) -> _Problem | None:
         if call.task not in TASK_NAMES.get(self._tasks.stores, ()):
             self._report.foreign_calls[queue.name] += 1
         if self._tasks.lookup(call.task) is None:

@@ -121,14 +121,14 @@ def import_(
 def _source(
     source: Target, closing: ExitStack, naming: Naming | None, queue: str | None, warn: Callable[[str], None]
 ) -> Source:
-    places = open_stores(source, closing, naming=naming)
+    locations = open_stores(source, closing, naming=naming)
     if queue is not None:
-        places = [choose_queue(places, queue)]
-        if has_signals(places[0]):
+        locations = [choose_queue(locations, queue)]
+        if has_signals(locations[0]):
             warn(SIGNALS_STAY)
-        if has_schedules(places[0]):
+        if has_schedules(locations[0]):
             warn(SCHEDULES_STAY)
-        if has_paused_schedules(places[0]):
+        if has_paused_schedules(locations[0]):
             warn(PAUSES_STAY)
-    rows = filter_by_queue(lambda: read_stores(places, with_signals=queue is None), queue, warn)
-    return rows if queue is None else with_records(rows, blocks_of(places[0]))
+    rows = filter_by_queue(lambda: read_stores(locations, with_signals=queue is None), queue, warn)
+    return rows if queue is None else with_records(rows, blocks_of(locations[0]))

@@ -113,24 +113,24 @@ class QueueActivity:
         return true() if self.queue.naming.native or "queue" not in stored.c else stored.c.queue == self.name
 
 
-def activity_of(places: Iterable[StoreLocation]) -> dict[str, QueueActivity]:
+def activity_of(locations: Iterable[StoreLocation]) -> dict[str, QueueActivity]:
     """Return a `QueueActivity` for each queue that has an activity store, by the name of the queue."""
-    found = ((place, place.activity()) for place in places if place.kind.is_queue)
-    return {place.name: QueueActivity(place, store) for place, store in found if store is not None}
+    found = ((location, location.activity()) for location in locations if location.kind.is_queue)
+    return {location.name: QueueActivity(location, store) for location, store in found if store is not None}
 
 
-def activity_to_read(places: Iterable[StoreLocation], *, with_signals: bool) -> dict[str, QueueActivity]:
+def activity_to_read(locations: Iterable[StoreLocation], *, with_signals: bool) -> dict[str, QueueActivity]:
     """Return the result of `activity_of`, in which at most one queue of each activity store includes the signals."""
-    parts = activity_of(places)
+    parts = activity_of(locations)
     first = dict[object, str]()
     for name, part in parts.items():
         first.setdefault((part.store.engine, part.store.naming), name)
     return {name: replace(it, has_signals=with_signals and name in first.values()) for name, it in parts.items()}
 
 
-def has_signals(place: StoreLocation) -> bool:
+def has_signals(location: StoreLocation) -> bool:
     """Whether the activity store of a queue has signals."""
-    for part in activity_of([place]).values():
+    for part in activity_of([location]).values():
         if part.has_revision:
             with closing(part.rows(SIGNALS)) as rows:
                 return any(rows)
@@ -166,13 +166,15 @@ class ActivityWriter:
     skipped, so a transfer can be repeated. `contents` describes the source's stores, by name.
     """
 
-    def __init__(self, places: Iterable[StoreLocation], contents: Mapping[str, Content]) -> None:
-        places = list(places)
-        upgrade_activity_stores(places, contents)
-        parts = activity_of(places)
+    def __init__(self, locations: Iterable[StoreLocation], contents: Mapping[str, Content]) -> None:
+        locations = list(locations)
+        upgrade_activity_stores(locations, contents)
+        parts = activity_of(locations)
         for name, part in parts.items():
             part.forget_calls(contents[name].last_id)
-            gets_keys = any(place.store == LOCALKV.name and place.mount == part.queue.mount for place in places)
+            gets_keys = any(
+                location.store == LOCALKV.name and location.mount == part.queue.mount for location in locations
+            )
             if not gets_keys:  # otherwise, the keys of the target are those of the source
                 with part.queue.reading() as connection:
                     cancelled_ids.forget(connection, part.queue.mount, part.name, up_to=contents[name].last_id)
@@ -262,15 +264,15 @@ class ActivityWriter:
                 run(part.store, f"SELECT setval({sequence}, greatest(nextval({sequence}) - 1, {last_id}))")
 
 
-def upgrade_activity_stores(places: Iterable[StoreLocation], contents: Mapping[str, Content]) -> None:
+def upgrade_activity_stores(locations: Iterable[StoreLocation], contents: Mapping[str, Content]) -> None:
     """Create or upgrade each activity store that cannot take the rows of its queue."""
-    for place in places:
-        content = contents[place.name]
+    for location in locations:
+        content = contents[location.name]
         if not content.activity:
             continue
-        store = place.activity()
+        store = location.activity()
         if store is None or (content.calls and store.state().lacking):
-            migrate.upgrade(place.bind, naming=place.mount, stores=(ACTIVITY.name,))
+            migrate.upgrade(location.bind, naming=location.mount, stores=(ACTIVITY.name,))
 
 
 def _attempts_in(row: Mapping[str, Any]) -> int:

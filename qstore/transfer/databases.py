@@ -37,91 +37,91 @@ class Steps(NamedTuple):
     """Whether a connection can have several results that are not fetched yet."""
 
 
-def read_last_id(place: StoreLocation) -> int:
+def read_last_id(location: StoreLocation) -> int:
     """Return the highest id that a queue has ever generated, also if its message was deleted."""
-    with place.reading() as connection:
-        last_id = IdSequence(place.naming, place.store, "messages", place.kind.key).last(connection)
-    if last_id is None and backend_of(place.engine).has_roles_and_schemas:
-        grant = f"GRANT SELECT ON SEQUENCE {_sequence(place)} TO this role"
-        raise InvalidInput("source", f"this role may not read the sequence of {place.name}. Run {grant}")
+    with location.reading() as connection:
+        last_id = IdSequence(location.naming, location.store, "messages", location.kind.key).last(connection)
+    if last_id is None and backend_of(location.engine).has_roles_and_schemas:
+        grant = f"GRANT SELECT ON SEQUENCE {_sequence(location)} TO this role"
+        raise InvalidInput("source", f"this role may not read the sequence of {location.name}. Run {grant}")
     return last_id or 0
 
 
-def _lock_file(place: StoreLocation) -> None:
-    with place.reading() as connection:  # `write_session` has taken the write lock
+def _lock_file(location: StoreLocation) -> None:
+    with location.reading() as connection:  # `write_session` has taken the write lock
         read_any_text(connection)
 
 
-def _finish_file(place: StoreLocation, last_id: int) -> None:
+def _finish_file(location: StoreLocation, last_id: int) -> None:
     if last_id:
-        values = {"name": place.naming.name(place.store, "messages"), "last_id": last_id}
-        run(place, "DELETE FROM sqlite_sequence WHERE name = :name", values)
-        run(place, "INSERT INTO sqlite_sequence VALUES (:name, :last_id)", values)
+        values = {"name": location.naming.name(location.store, "messages"), "last_id": last_id}
+        run(location, "DELETE FROM sqlite_sequence WHERE name = :name", values)
+        run(location, "INSERT INTO sqlite_sequence VALUES (:name, :last_id)", values)
 
 
-def _sequence(place: StoreLocation) -> str:
-    return str(run(place, f"SELECT pg_get_serial_sequence('{{messages}}', '{place.kind.key}')").scalar_one())
+def _sequence(location: StoreLocation) -> str:
+    return str(run(location, f"SELECT pg_get_serial_sequence('{{messages}}', '{location.kind.key}')").scalar_one())
 
 
-def _lock_on_postgresql(place: StoreLocation) -> None:
-    tables = (*place.kind.format.tables, *later_tables(place.kind.revisions))
-    run(place, f"LOCK TABLE {{{'}, {'.join(tables)}}} IN EXCLUSIVE MODE")
-    if place.kind.has_groups:
-        run(place, "DELETE FROM {groups} AS g WHERE NOT EXISTS (SELECT FROM {messages} WHERE group_id = g.group_id)")
+def _lock_on_postgresql(location: StoreLocation) -> None:
+    tables = (*location.kind.format.tables, *later_tables(location.kind.revisions))
+    run(location, f"LOCK TABLE {{{'}, {'.join(tables)}}} IN EXCLUSIVE MODE")
+    if location.kind.has_groups:
+        run(location, "DELETE FROM {groups} AS g WHERE NOT EXISTS (SELECT FROM {messages} WHERE group_id = g.group_id)")
 
 
-def _finish_on_postgresql(place: StoreLocation, last_id: int) -> None:
+def _finish_on_postgresql(location: StoreLocation, last_id: int) -> None:
     if last_id:
-        run(place, f"SELECT setval('{_sequence(place)}', {last_id})")
-    _continue_later_ids(place)
-    if place.kind is TRANSPORT:
-        migrate.repair(place.bind, naming=place.naming, stores=(place.store,))
-    elif place.kind is LOCALQUEUE:
-        run(place, "UPDATE {messages} SET ready = false WHERE visible_at > date_part('epoch', now()) * 1000")
+        run(location, f"SELECT setval('{_sequence(location)}', {last_id})")
+    _continue_later_ids(location)
+    if location.kind is TRANSPORT:
+        migrate.repair(location.bind, naming=location.naming, stores=(location.store,))
+    elif location.kind is LOCALQUEUE:
+        run(location, "UPDATE {messages} SET ready = false WHERE visible_at > date_part('epoch', now()) * 1000")
 
 
-def _continue_later_ids(place: StoreLocation) -> None:
+def _continue_later_ids(location: StoreLocation) -> None:
     """Let the sequences of later tables continue after the highest id, as the other databases do by themselves."""
-    for table in tables_of(place.store):
+    for table in tables_of(location.store):
         if table.later is not None and (key := table.later.autoincrement_column) is not None:
             sequence = f"pg_get_serial_sequence('{{{table.name}}}', '{key.name}')"
-            run(place, f'SELECT setval({sequence}, max("{key.name}")) FROM {{{table.name}}} WHERE "{key.name}" > 0')
+            run(location, f'SELECT setval({sequence}, max("{key.name}")) FROM {{{table.name}}} WHERE "{key.name}" > 0')
 
 
 _SQL_BYTES = 4096
 """More than an INSERT of one row needs besides its texts and bytes."""
 
 
-def _lock_on_mysql(place: StoreLocation) -> None:
+def _lock_on_mysql(location: StoreLocation) -> None:
     """LOCK TABLES would commit. Under REPEATABLE READ, a locking read of all rows also keeps new rows out."""
-    for table in tables_of(place.store):
-        run(place, f"SELECT count(*) FROM {{{table.name}}} FORCE INDEX (PRIMARY) FOR UPDATE")
-    if place.kind.has_groups:
-        run(place, "DELETE FROM {groups} WHERE group_id NOT IN (SELECT group_id FROM {messages})")
+    for table in tables_of(location.store):
+        run(location, f"SELECT count(*) FROM {{{table.name}}} FORCE INDEX (PRIMARY) FOR UPDATE")
+    if location.kind.has_groups:
+        run(location, "DELETE FROM {groups} WHERE group_id NOT IN (SELECT group_id FROM {messages})")
 
 
-def _check_size(place: StoreLocation, line: Line) -> None:
+def _check_size(location: StoreLocation, line: Line) -> None:
     """Refuse a row that can exceed `max_allowed_packet`. The server would drop the connection, or hang."""
     values = (each.encode(errors="replace") if isinstance(each, str) else each for each in line.row.values())
     needed = 2 * sum(len(each) for each in values if isinstance(each, bytes)) + _SQL_BYTES  # each byte can be escaped
-    with place.reading() as connection:
+    with location.reading() as connection:
         most = server_of(connection).max_packet
     if needed > most:
         reason = f"the target needs a max_allowed_packet of {needed:,}, and has {most:,}"
         raise InvalidInput("source", f"cannot store the row {line}: {reason}")
 
 
-def _finish_on_mysql(place: StoreLocation, last_id: int) -> None:
-    if last_id and last_id > read_last_id(place):
+def _finish_on_mysql(location: StoreLocation, last_id: int) -> None:
+    if last_id and last_id > read_last_id(location):
         # ALTER TABLE … AUTO_INCREMENT would commit. InnoDB also remembers the id of a row that is deleted at once.
-        [messages] = [each for each in tables_of(place.store) if each.name == "messages"]
+        [messages] = [each for each in tables_of(location.store) if each.name == "messages"]
         key, *others = messages.columns
-        run(place, f"INSERT INTO {{messages}} ({key}, {', '.join(others)}) VALUES ({last_id}{', 0' * len(others)})")
-        run(place, f"DELETE FROM {{messages}} WHERE {key} = {last_id}")
-    for statement in place.kind.format.schemas[place.engine.name].backfill:
-        run(place, statement)
-    if place.kind is LOCALQUEUE:
-        run(place, f"UPDATE {{messages}} SET ready = false WHERE visible_at > {MYSQL_MILLISECONDS}")
+        run(location, f"INSERT INTO {{messages}} ({key}, {', '.join(others)}) VALUES ({last_id}{', 0' * len(others)})")
+        run(location, f"DELETE FROM {{messages}} WHERE {key} = {last_id}")
+    for statement in location.kind.format.schemas[location.engine.name].backfill:
+        run(location, statement)
+    if location.kind is LOCALQUEUE:
+        run(location, f"UPDATE {{messages}} SET ready = false WHERE visible_at > {MYSQL_MILLISECONDS}")
 
 
 _MYSQL = Steps(

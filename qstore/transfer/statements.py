@@ -7,10 +7,10 @@ from sqlalchemy import Connection, CursorResult, text
 from qstore.discovery import StoreLocation
 
 
-def run(place: StoreLocation, statement: str, parameters: Any = None, **options: Any) -> CursorResult[Any]:
+def run(location: StoreLocation, statement: str, parameters: Any = None, **options: Any) -> CursorResult[Any]:
     """Execute a statement. `{messages}` in it is replaced by the full name of that table."""
-    with place.reading() as connection:
-        return connection.execute(text(place.names.render(statement)), parameters, execution_options=options)
+    with location.reading() as connection:
+        return connection.execute(text(location.names.render(statement)), parameters, execution_options=options)
 
 
 def read_any_text(connection: Connection) -> Any:

@@ -24,13 +24,13 @@ def send_signal(form: Form, view: View, target: Reachable) -> int:
     except InvalidInput as error:
         raise InvalidValue("value", str(error).removeprefix(f"{error.field}: ")) from error
     ref = f"{form.queue}:{form.number('id')}"
-    mount = choose_queue(view.places, form.queue).mount
+    mount = choose_queue(view.locations, form.queue).mount
     name = view.explain(ref=ref, capped=True).data.get("signal")
-    steps = Calls(call_stores(view.places)).steps(ref)
+    steps = Calls(call_stores(view.locations)).steps(ref)
     if name is None or digest_of_wait(name, steps) != form.fields.get("digest"):
         raise Outdated(f"The wait of {ref} that the page showed has ended. Nothing was changed. Load the page again.")
-    with writing_to([each for each in task_queues(view.places) if each.mount == mount], target) as places:
-        woken = Calls(places).signal(name, value, None)
+    with writing_to([each for each in task_queues(view.locations) if each.mount == mount], target) as locations:
+        woken = Calls(locations).signal(name, value, None)
     if woken is None:
         raise Outdated("The signal was sent before, and is still kept. Nothing was changed.")
     return woken

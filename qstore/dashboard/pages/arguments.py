@@ -32,9 +32,9 @@ def after_id(context: RequestContext) -> int | None:
 def chosen_queue(context: RequestContext, name: str = "queue") -> StoreLocation:
     """Return the queue that an argument names."""
     wanted = required(context, name)
-    for place in context.view.places:
-        if place.kind.is_queue and place.name == wanted:
-            return place
+    for location in context.view.locations:
+        if location.kind.is_queue and location.name == wanted:
+            return location
     raise NotFound(f"There is no queue {short_repr(wanted)}. The overview lists all queues.")
 
 

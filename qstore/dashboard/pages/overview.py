@@ -70,11 +70,11 @@ def find_concerns(context: RequestContext, statuses: list[Status], now: datetime
         held = _still_true(context, [each for each in earlier if each.queue == status.name], facts)
         minutes = [minute.start for minute in status.hour.minutes if minute.succeeded or minute.failed]
         problems = with_progress(quick_problems(facts) + held, facts, context.view.browse, max(minutes, default=None))
-        if display_name(status.place.engine) in locked:
+        if display_name(status.location.engine) in locked:
             problems = despite_write_lock(problems)
         concerns += [_in_words(context, each, status.name) for each in problems]
-    names = {str(place): place.name for place in context.view.places}
-    for engine in {place.engine for place in context.view.places}:
+    names = {str(location): location.name for location in context.view.locations}
+    for engine in {location.engine for location in context.view.locations}:
         names[display_name(engine)] = os.path.basename(engine.url.database or "database")
 
     def in_words(problems: list[Problem]) -> list[Concern]:
@@ -97,7 +97,7 @@ def _merged(concerns: list[Concern]) -> list[Concern]:
 
 def _facts(context: RequestContext, status: Status, now: datetime) -> Facts:
     return Facts(
-        place=status.place,
+        location=status.location,
         terms=Terms(status.name, context.has_calls(status.name)),
         now=now,
         counts=status.counts,
@@ -118,7 +118,7 @@ def _still_true(context: RequestContext, problems: list[Problem], facts: Facts) 
     for problem in problems:
         if not problem.holds(facts):
             continue
-        can_name_group = facts.place.kind.has_groups
+        can_name_group = facts.location.kind.has_groups
         if problem.message_id is None or (problem.is_hint and not can_name_group):
             held.append(problem)
             continue

@@ -32,28 +32,28 @@ def queue(context: RequestContext) -> str:
     """Show the counts of a queue, its last hour and its messages."""
     view = context.view
     args = context.args
-    place = chosen_queue(context, "name")
+    location = chosen_queue(context, "name")
     now = view.browse.now()
     group = args.get("group")
     if group is not None:
-        require_groups(are_hidden=context.hides_groups(place.name))
+        require_groups(are_hidden=context.hides_groups(location.name))
     page = view.browse.messages(
-        place.name, state=args.get("state"), kind=args.get("kind"), group_id=group, after=after_id(context)
+        location.name, state=args.get("state"), kind=args.get("kind"), group_id=group, after=after_id(context)
     )
     return render(
         "queue.html",
         context,
         "queue",
         now=now,
-        status=read_statuses(view, now, place.name)[0],
-        states=states.OF_TRANSPORT if place.kind.has_groups else states.OF_LOCALQUEUE,
-        state_labels=_STATES_OF_CALLS if context.has_calls(place.name) else {},
-        page=replace(page, rows=with_whole_arguments(context, place.name, page.rows)),
-        hidden_groups=with_hidden_groups(context, place.name, page.rows),
-        placeholder=json.dumps(PLACEHOLDER) if place.kind.has_groups and context.has_calls(place.name) else None,
-        waits=view.browse.parked(place.name, [row["id"] for row in page.rows if row["state"] == "delayed"]),
+        status=read_statuses(view, now, location.name)[0],
+        states=states.OF_TRANSPORT if location.kind.has_groups else states.OF_LOCALQUEUE,
+        state_labels=_STATES_OF_CALLS if context.has_calls(location.name) else {},
+        page=replace(page, rows=with_whole_arguments(context, location.name, page.rows)),
+        hidden_groups=with_hidden_groups(context, location.name, page.rows),
+        placeholder=json.dumps(PLACEHOLDER) if location.kind.has_groups and context.has_calls(location.name) else None,
+        waits=view.browse.parked(location.name, [row["id"] for row in page.rows if row["state"] == "delayed"]),
         # With a group, the page exceeds its 12 statements: `explain` reads messages, attempts, steps and workers.
-        explanation=None if group is None else view.explain(group, queue=place.name, capped=True),
+        explanation=None if group is None else view.explain(group, queue=location.name, capped=True),
     )
 
 

@@ -14,7 +14,7 @@ from qstore.explore.browse import Counts
 class Status:
     """The counts of a queue, and its records in the activity store. `workers` includes workers that have ended."""
 
-    place: StoreLocation
+    location: StoreLocation
     counts: Counts
     has_activity: bool
     pause: dict[str, Any] | None
@@ -26,7 +26,7 @@ class Status:
     @property
     def name(self) -> str:
         """The name of the queue."""
-        return self.place.name
+        return self.location.name
 
     @property
     def failed(self) -> int:
@@ -41,7 +41,7 @@ class Status:
 
 def read_statuses(view: View, now: datetime, queue: str | None = None) -> list[Status]:
     """Read the state of all queues, or of one."""
-    places = {place.name: place for place in view.places}
+    locations = {location.name: location for location in view.locations}
     recorded = {name for source in view.activity.sources(queue) for name in source.names.values()}
     pauses = {each["queue"]: each for each in view.activity.pauses(queue=queue)}
     workers = view.activity.workers(queue=queue)
@@ -49,7 +49,7 @@ def read_statuses(view: View, now: datetime, queue: str | None = None) -> list[S
     errors = view.browse.errors(queue, most=50)
     return [
         Status(
-            places[counts.name],
+            locations[counts.name],
             counts,
             counts.name in recorded,
             pauses.get(counts.name),

@@ -129,7 +129,9 @@ def read_situation(reader: Reader) -> Situation | None:
     ]
     of_queue, paused_tasks = pauses_of(source)
     pauses = (Pause(each["reason"], epoch(each["paused_at"])) for each in of_queue)
-    return Situation(source, reader.place.name, source.time(0).timestamp(), next(pauses, None), workers, paused_tasks)
+    return Situation(
+        source, reader.location.name, source.time(0).timestamp(), next(pauses, None), workers, paused_tasks
+    )
 
 
 def epoch(stored: datetime | str) -> float:

@@ -31,8 +31,8 @@ def depth(summaries: Sequence[Summary], ax: Axes | None) -> Axes:
     """Draw a bar for each store with its number of rows, split by state."""
     ax = _axes(ax, 2 * len(summaries))
     _stacked(ax, [each.name for each in summaries], [each.states for each in summaries], height=0.45)
-    for place, summary in enumerate(summaries):
-        ax.annotate(_bar_label(summary), (0, place - 0.28), va="bottom")
+    for position, summary in enumerate(summaries):
+        ax.annotate(_bar_label(summary), (0, position - 0.28), va="bottom")
     ax.set_ylim(len(summaries) - 0.6, -0.7)
     ax.set_xlabel("rows")
     ax.set_title("Rows in each store, by state", loc="left")
@@ -58,11 +58,11 @@ def prefixes(start: str, shown: Sequence[Mapping[str, Any]], ax: Axes | None) ->
     largest = max([record["size"] for record in shown], default=0)
     unit, bytes_per_unit = next((unit for unit in _UNITS if largest >= unit[1]), _UNITS[-1])
     lengths = [record["size"] / bytes_per_unit for record in shown]
-    places = range(len(shown))
-    ax.barh(places, lengths, color=COLOURS["ready"])
-    for place, length, record in zip(places, lengths, shown, strict=True):
-        ax.annotate(_prefix_label(record), (length, place), xytext=(4, 0), textcoords="offset points", va="center")
-    ax.set_yticks(list(places), [_prefix_name(start, record) for record in shown], parse_math=False, usetex=False)
+    positions = range(len(shown))
+    ax.barh(positions, lengths, color=COLOURS["ready"])
+    for position, length, record in zip(positions, lengths, shown, strict=True):
+        ax.annotate(_prefix_label(record), (length, position), xytext=(4, 0), textcoords="offset points", va="center")
+    ax.set_yticks(list(positions), [_prefix_name(start, record) for record in shown], parse_math=False, usetex=False)
     ax.invert_yaxis()
     ax.set_xlim(0, max([*lengths, 1]) * 2.2)  # room for the label of the longest bar
     ax.set_xlabel(f"size of the values in {unit}")
@@ -98,12 +98,12 @@ def age(kind: str, names: Sequence[str], counted: Sequence[Sequence[Any]], ax: A
     bars = [f"under {_format_edge(EDGES[1])}" if low == 0 else _bar_name(low, high) for low, high in ranges]
     counts: list[dict[str, int]] = [{} for _ in bars]
     unknown = 0
-    for state, place, count in counted:
-        if place is None:
+    for state, position, count in counted:
+        if position is None:
             unknown += count
         else:
-            counts[place][state] = counts[place].get(state, 0) + count
-    filled = [place for place, each in enumerate(counts) if each]
+            counts[position][state] = counts[position].get(state, 0) + count
+    filled = [position for position, each in enumerate(counts) if each]
     shown = slice(filled[0], filled[-1] + 1) if filled else slice(0)
     ax = _axes(ax, len(bars[shown]))
     totals = [f"{sum(states.values()):,}" for states in counts[shown]]
@@ -156,16 +156,16 @@ def _stacked(
     labels: Sequence[str] = (),
 ) -> None:
     """Draw horizontal stacked bars and a legend of the states. `labels`: a text for the end of each bar."""
-    places = range(len(names))
+    positions = range(len(names))
     ends = [0] * len(names)
     present = [state for state in COLOURS if any(each.get(state) for each in counts)]
     for state in present:
         lengths = [each.get(state, 0) for each in counts]
-        ax.barh(places, lengths, height, left=ends, color=COLOURS[state], label=state)
+        ax.barh(positions, lengths, height, left=ends, color=COLOURS[state], label=state)
         ends = [end + length for end, length in zip(ends, lengths, strict=True)]
-    for place, label in enumerate(labels):
-        ax.annotate(label, (ends[place], place), xytext=(4, 0), textcoords="offset points", va="center")
-    ax.set_yticks(list(places), list(names), parse_math=False, usetex=False)  # a group id is no formula
+    for position, label in enumerate(labels):
+        ax.annotate(label, (ends[position], position), xytext=(4, 0), textcoords="offset points", va="center")
+    ax.set_yticks(list(positions), list(names), parse_math=False, usetex=False)  # a group id is no formula
     ax.invert_yaxis()
     room_for_labels = 0.025 * max(map(len, labels), default=0)
     ax.set_xlim(0, max([*ends, 1]) * (1.02 + room_for_labels))

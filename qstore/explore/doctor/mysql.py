@@ -38,11 +38,11 @@ def checks() -> Iterator[tuple[str, Check]]:
     yield "old snapshot", _open_transactions
 
 
-def other_engines(place: StoreLocation) -> Iterator[str]:
+def other_engines(location: StoreLocation) -> Iterator[str]:
     """Find a table of a store that does not use InnoDB."""
-    with place.reading() as connection:
+    with location.reading() as connection:
         try:
-            check_tables(connection, place.names)
+            check_tables(connection, location.names)
         except BackendUnsupported as error:
             yield _sentence(error, connection)
 

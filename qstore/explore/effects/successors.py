@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from sqlalchemy import select
 
 from qstore.calls.causes import Cause, cause_key
-from qstore.calls.places import connected
+from qstore.calls.locations import connected
 from qstore.calls.records import parse_ref
 from qstore.calls.rows import table
 from qstore.calls.stored import CallId
@@ -18,11 +18,11 @@ _KEY_START = cause_key("")
 _VALUE_START = Cause("newer call").encode().partition(b",")[0]
 
 
-def newest_successors(places: Sequence[StoreLocation]) -> dict[CallId, CallId]:
+def newest_successors(locations: Sequence[StoreLocation]) -> dict[CallId, CallId]:
     """Return the last successor of each superseded call in the queues of tasks."""
     successors: dict[CallId, CallId] = {}
-    for localkv in task_localkvs(places):
-        names = names_of([queue for queue in task_queues(places) if queue.mount == localkv.mount])
+    for localkv in task_localkvs(locations):
+        names = names_of([queue for queue in task_queues(locations) if queue.mount == localkv.mount])
         for older, newer in _stored_successors(localkv):
             successors[_shown(older, names)] = _shown(newer, names)
     for call in sorted(successors, key=lambda call: -call.id):  # the newest first, so that each chain is walked once

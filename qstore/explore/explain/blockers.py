@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
+from qstore.calls.locations import stored_name
 from qstore.calls.operations import Calls
 from qstore.calls.outcomes import Failure
-from qstore.calls.places import stored_name
 from qstore.calls.stored import CallId
 from qstore.discovery import StoreLocation
 from qstore.explore.activity.paused_tasks import paused_tasks_of
@@ -24,14 +24,14 @@ MOST_LISTED = 20
 """The most refs in `blocked_by`."""
 
 
-def with_blockers(reader: Reader, places: Sequence[StoreLocation], found: Explanation) -> Explanation:
+def with_blockers(reader: Reader, locations: Sequence[StoreLocation], found: Explanation) -> Explanation:
     """If a message is a call that waits for other calls, add these calls to its explanation. The state stays."""
     id = found.data.get("id", found.data.get("seq"))
     if id is None or not _is_waiting_call(reader, id, found):
         return found
-    graph = WaitGraph(reader, places)
+    graph = WaitGraph(reader, locations)
     graph.follow([id])
-    call = CallId(stored_name(reader.place), id)
+    call = CallId(stored_name(reader.location), id)
     blockers = _refs(graph, graph.blockers.get(call, ()))
     dead_chain = _refs(graph, graph.chain_to(graph.dead[0])) if graph.dead else []
     cycle = _refs(graph, next(graph.cycles(), []))
@@ -39,7 +39,7 @@ def with_blockers(reader: Reader, places: Sequence[StoreLocation], found: Explan
 
     sentences = _with_direct_blockers(found, graph, call, blockers)
     commands = [found.command]
-    for ref, pause in _paused_blockers(reader, places, blockers):
+    for ref, pause in _paused_blockers(reader, locations, blockers):
         problem = pause_of_task(pause, reader.now())
         sentences.append(f"The call {ref} cannot start: {problem.sentence}.")
         commands.append(problem.command)
@@ -76,14 +76,14 @@ def _is_waiting_call(reader: Reader, id: int, found: Explanation) -> bool:
 
 
 def _paused_blockers(
-    reader: Reader, places: Sequence[StoreLocation], blockers: list[str]
+    reader: Reader, locations: Sequence[StoreLocation], blockers: list[str]
 ) -> Iterator[tuple[str, Record]]:
     """For each paused task among the first blockers, yield the ref of one of its queued calls, and its pause."""
     sources = sources_of([reader]) if blockers else []
     pauses = {pause["task"]: pause for source in sources for pause in paused_tasks_of(source)}
     if not pauses:
         return
-    for blocker in Calls(call_stores(places), reader.clock).statuses(blockers[:MOST_LISTED]):
+    for blocker in Calls(call_stores(locations), reader.clock).statuses(blockers[:MOST_LISTED]):
         if blocker.state == "queued" and blocker.task in pauses:
             yield blocker.ref, pauses.pop(blocker.task)
 

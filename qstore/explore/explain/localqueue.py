@@ -41,7 +41,7 @@ def explain_queued(reader: Reader, terms: Terms, id: int) -> Explanation:
         "visible_at": visible,
         "ahead": int(row.ahead) if row.state == "ready" else None,
     }
-    command = "" if row.state == "ready" else f"release PLACE {id} {reader.place.option}"
+    command = "" if row.state == "ready" else f"release PLACE {id} {reader.location.option}"
     advice, command = ending_delay(reader, id) if row.state == "delayed" else ("", command)
     until = time_until(row.visible_at, now, 1000)
     unavailable = f"is queued, and due at {until}" if terms.are_calls else f"cannot be received until {until}"

@@ -81,7 +81,7 @@ class ExplainMethods(ABC):
             queue, id = check_ref(ref, queue)
         if group_id is not None:
             return self._explain_group_or_call(group_id, queue, min_priority, capped=capped)
-        if id is not None and {each.place.store for each in self._choose(None, queue)} & set(QUEUES) == {
+        if id is not None and {each.location.store for each in self._choose(None, queue)} & set(QUEUES) == {
             TRANSPORT.name
         }:
             seq = id
@@ -89,7 +89,7 @@ class ExplainMethods(ABC):
             readers = self._choose(TRANSPORT.name, queue)
             seq = check_id("seq", seq)
             return _explain(
-                self.places,
+                self.locations,
                 readers,
                 lambda it, terms: explain_message(it, terms, seq, min_priority, capped=capped),
                 seq,
@@ -97,17 +97,17 @@ class ExplainMethods(ABC):
         if id is not None:
             readers = self._choose(LOCALQUEUE.name, queue)
             id = check_id("id", id)
-            return _explain(self.places, readers, lambda it, terms: explain_queued(it, terms, id), id)
-        return _explain(self.places, self._choose(LOCALKV.name, queue), lambda it, _: explain_key(it, key or ""))
+            return _explain(self.locations, readers, lambda it, terms: explain_queued(it, terms, id), id)
+        return _explain(self.locations, self._choose(LOCALKV.name, queue), lambda it, _: explain_key(it, key or ""))
 
     def _explain_group_or_call(self, name: str, queue: str | None, min_priority: int, *, capped: bool) -> Explanation:
         named = parse_ref(name) if isinstance(name, str) else None
         is_ref = named is not None and named[0] in self.queues and queue in (None, named[0])
-        if is_ref and all(each.place.store != TRANSPORT.name for each in self._choose(None, queue)):
+        if is_ref and all(each.location.store != TRANSPORT.name for each in self._choose(None, queue)):
             return self.explain(ref=name, min_priority=min_priority, capped=capped)
         readers = self._choose(TRANSPORT.name, queue)
         group = _explain(
-            self.places, readers, lambda it, terms: explain_group(it, terms, name, min_priority, capped=capped)
+            self.locations, readers, lambda it, terms: explain_group(it, terms, name, min_priority, capped=capped)
         )
         if not is_ref or group.state != "absent":
             return group
@@ -121,7 +121,7 @@ class ExplainMethods(ABC):
 
     @property
     @abstractmethod
-    def places(self) -> tuple[StoreLocation, ...]:
+    def locations(self) -> tuple[StoreLocation, ...]:
         """The locations of the stores."""
 
     @abstractmethod
@@ -150,7 +150,7 @@ def _ask(reader: Reader, explain: Callable[[Reader, Terms], Explanation], id: in
 
 
 def _explain(
-    places: tuple[StoreLocation, ...],
+    locations: tuple[StoreLocation, ...],
     readers: list[Reader],
     explain: Callable[[Reader, Terms], Explanation],
     id: int | None = None,
@@ -165,8 +165,8 @@ def _explain(
         if len(present) != 1:
             return answers[0].explanation
     reader, terms, message, explanation = (present or answers)[0]
-    if reader.place.kind.is_queue:
+    if reader.location.kind.is_queue:
         explanation = with_activity(reader, terms, explanation)
-        explanation = with_blockers(reader, places, explanation)
+        explanation = with_blockers(reader, locations, explanation)
         explanation = with_call(reader, terms, explanation, message)
-    return replace(explanation, data={**explanation.data, **reader.place.label})
+    return replace(explanation, data={**explanation.data, **reader.location.label})

@@ -79,9 +79,9 @@ def records(kind: str, readers: Sequence[Reader], most: int, prefix: str, after:
 def of_records(columns: Sequence[Column], found: Sequence[dict[str, Any]], library: Library | None) -> Any:
     """Return dicts as a data frame."""
     values = [[record[column.name] for record in found] for column in columns]
-    for place, column in enumerate(columns):
+    for index, column in enumerate(columns):
         if column.kind == "instant":
-            values[place] = [time and (time - EPOCH) // timedelta.resolution for time in values[place]]
+            values[index] = [time and (time - EPOCH) // timedelta.resolution for time in values[index]]
     return _writer(library).frame(columns, values)
 
 
@@ -92,15 +92,15 @@ def _with_versions(readers: Sequence[Reader]) -> Sequence[Reader]:
 
 
 def _columns(kind: str, readers: Sequence[Reader], payload: Payload | None) -> list[Column]:
-    name = name_column([reader.place for reader in readers])
+    name = name_column([reader.location for reader in readers])
     version = [VERSION] if readers[0].shows_versions else []
     return [*([Column(name, "word")] if name else []), *columns_of(kind, payload), *version]
 
 
 def _named(rows: Rows, reader: Reader, readers: Sequence[Reader]) -> Rows:
     """Prepend the name of the reader's store to each row, if the data frame has a column for that name."""
-    has_column = name_column([each.place for each in readers])
-    return [(reader.place.name, *row) for row in rows] if has_column else rows
+    has_column = name_column([each.location for each in readers])
+    return [(reader.location.name, *row) for row in rows] if has_column else rows
 
 
 def _pages(

@@ -35,13 +35,13 @@ def expanded(columns: Sequence[Column], rows: Rows) -> tuple[list[Column], list[
     values = transposed(columns, rows)
     all_columns = list(columns)
     all_values = list(values)
-    for place, column in enumerate(columns):
+    for index, column in enumerate(columns):
         if column.kind == "payload":
-            if numbers := _numbers(values[place]):
-                all_columns[place] = Column(column.name, _kind_of(numbers))
-                all_values[place] = numbers
+            if numbers := _numbers(values[index]):
+                all_columns[index] = Column(column.name, _kind_of(numbers))
+                all_values[index] = numbers
                 continue
-            found = _columns(column.name, values[place])
+            found = _columns(column.name, values[index])
             all_columns += [Column(name, _kind_of(each)) for name, each in found.items()]
             all_values += found.values()
     return all_columns, all_values

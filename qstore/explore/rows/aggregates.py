@@ -53,7 +53,7 @@ def largest_groups(readers: Sequence[Reader], most: int) -> tuple[list[tuple[str
     total = 0
     for reader in readers:
         rows, count = _largest_groups(reader, most)
-        queue = f"{reader.place.name}: " if len(readers) > 1 else ""
+        queue = f"{reader.location.name}: " if len(readers) > 1 else ""
         largest += [(f"{queue}{group}", state, messages) for group, state, messages in rows]
         total += count
     return sorted(largest, key=lambda row: -row[2])[:most], total
@@ -71,7 +71,7 @@ def _largest_groups(reader: Reader, most: int) -> tuple[list[tuple[str, str, int
 
 def ages(kind: str, reader: Reader) -> Sequence[Sequence[Any]]:
     """Count by state and age. Each row has a state, a position in EDGES (None without an age), and the number."""
-    ranges = " ".join(f"WHEN age < {edge * 1_000_000} THEN {place}" for place, edge in enumerate(EDGES[1:]))
+    ranges = " ".join(f"WHEN age < {edge * 1_000_000} THEN {index}" for index, edge in enumerate(EDGES[1:]))
     query = (
         f"SELECT state, CASE {ranges} WHEN age IS NOT NULL THEN {len(EDGES) - 1} END, count(*)"
         f" FROM ({select(kind, reader, None)}) AS r GROUP BY 1, 2"

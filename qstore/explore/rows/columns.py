@@ -42,9 +42,9 @@ def transposed(columns: Sequence[Column], rows: Rows) -> list[Sequence[Any]]:
     SQLite lets other programs store anything in an integer column. Such a value becomes None.
     """
     values = _decoded(columns, rows)
-    for place, column in enumerate(columns):
-        if column.kind == "integer" and not set(map(type, values[place])) <= {int, NoneType}:
-            values[place] = [each if type(each) is int else None for each in values[place]]
+    for index, column in enumerate(columns):
+        if column.kind == "integer" and not set(map(type, values[index])) <= {int, NoneType}:
+            values[index] = [each if type(each) is int else None for each in values[index]]
     return values
 
 
@@ -63,9 +63,9 @@ def as_text(stored: Any) -> Any:
 
 def _decoded(columns: Sequence[Column], rows: Rows) -> list[Sequence[Any]]:
     values: list[Sequence[Any]] = list(zip(*rows, strict=True)) if rows else [() for _ in columns]
-    for place, column in enumerate(columns):
+    for index, column in enumerate(columns):
         if column.kind in ("text", "payload"):
-            values[place] = list(map(as_text, values[place]))
+            values[index] = list(map(as_text, values[index]))
     return values
 
 

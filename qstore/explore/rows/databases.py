@@ -50,9 +50,9 @@ class Reads(NamedTuple):
     """Whether grouping a page of messages is quicker than a search in the index for each message."""
 
 
-def _columns_in_file(connection: Connection, place: StoreLocation, table: str) -> set[str]:
+def _columns_in_file(connection: Connection, location: StoreLocation, table: str) -> set[str]:
     try:
-        found = inspect(connection).get_columns(place.naming.name(place.store, table), place.naming.schema)
+        found = inspect(connection).get_columns(location.naming.name(location.store, table), location.naming.schema)
     except NoSuchTableError:
         return set()
     return {each["name"] for each in found}
@@ -63,9 +63,9 @@ def _portions_of_file(connection: Connection, sql: str, binds: Mapping[str, obje
         yield from result.partitions(PORTION)
 
 
-def _sizes_of_file(_: Connection, place: StoreLocation) -> tuple[int, int | None]:
-    path = place.engine.url.database or ""
-    return (os.stat(path).st_size if os.path.exists(path) else 0), log_size(place.engine)
+def _sizes_of_file(_: Connection, location: StoreLocation) -> tuple[int, int | None]:
+    path = location.engine.url.database or ""
+    return (os.stat(path).st_size if os.path.exists(path) else 0), log_size(location.engine)
 
 
 _SQLITE = Reads(
@@ -79,9 +79,9 @@ _SQLITE = Reads(
 )
 
 
-def _columns_on_postgresql(connection: Connection, place: StoreLocation, table: str) -> set[str]:
+def _columns_on_postgresql(connection: Connection, location: StoreLocation, table: str) -> set[str]:
     query = "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass(:table) AND attnum > 0 AND NOT attisdropped"
-    return set(connection.scalars(text(query), {"table": place.names[table]}))
+    return set(connection.scalars(text(query), {"table": location.names[table]}))
 
 
 def _portions_on_postgresql(connection: Connection, sql: str, binds: Mapping[str, object]) -> Iterator[Rows]:
@@ -95,8 +95,8 @@ def _portions_on_postgresql(connection: Connection, sql: str, binds: Mapping[str
             connection.exec_driver_sql("CLOSE qstore_spool")
 
 
-def _sizes_on_postgresql(connection: Connection, place: StoreLocation) -> tuple[int, int | None]:
-    parts = " + ".join(f"pg_total_relation_size('{place.names[table]}')" for table in place.kind.format.tables)
+def _sizes_on_postgresql(connection: Connection, location: StoreLocation) -> tuple[int, int | None]:
+    parts = " + ".join(f"pg_total_relation_size('{location.names[table]}')" for table in location.kind.format.tables)
     return int(connection.exec_driver_sql(f"SELECT {parts}").scalar_one()), None
 
 
@@ -123,9 +123,9 @@ _POSTGRESQL = Reads(
 _IN_SCHEMA = "table_schema = coalesce(:schema, database())"
 
 
-def _columns_on_mysql(connection: Connection, place: StoreLocation, table: str) -> set[str]:
+def _columns_on_mysql(connection: Connection, location: StoreLocation, table: str) -> set[str]:
     query = text(f"SELECT column_name FROM information_schema.columns WHERE {_IN_SCHEMA} AND table_name = :table")
-    values = {"schema": place.naming.schema, "table": place.naming.name(place.store, table)}
+    values = {"schema": location.naming.schema, "table": location.naming.name(location.store, table)}
     return set(connection.scalars(query, values))
 
 
@@ -134,13 +134,13 @@ def _portions_on_mysql(connection: Connection, sql: str, binds: Mapping[str, obj
         yield from result.partitions(PORTION)
 
 
-def _sizes_on_mysql(connection: Connection, place: StoreLocation) -> tuple[int, int | None]:
+def _sizes_on_mysql(connection: Connection, location: StoreLocation) -> tuple[int, int | None]:
     query = text(
         "SELECT sum(data_length + index_length) FROM information_schema.tables"
         f" WHERE {_IN_SCHEMA} AND table_name IN :tables"
     ).bindparams(bindparam("tables", expanding=True))
-    tables = [place.naming.name(place.store, table) for table in place.kind.format.tables]
-    return int(connection.scalar(query, {"schema": place.naming.schema, "tables": tables}) or 0), None
+    tables = [location.naming.name(location.store, table) for table in location.kind.format.tables]
+    return int(connection.scalar(query, {"schema": location.naming.schema, "tables": tables}) or 0), None
 
 
 def _kind_on_mysql(payload: str) -> str:

@@ -110,7 +110,7 @@ def of_each(localkvs: Sequence[Reader], read: Callable[[Reader], list[Record]]) 
     """Return the records of one store after the other. If there are several stores, each record names its `store`."""
     if len(localkvs) == 1:
         return read(localkvs[0])
-    return [{"store": localkv.place.name} | record for localkv in localkvs for record in read(localkv)]
+    return [{"store": localkv.location.name} | record for localkv in localkvs for record in read(localkv)]
 
 
 def largest_prefixes(localkvs: Sequence[Reader], prefix: str, limit: int | None) -> list[Record]:

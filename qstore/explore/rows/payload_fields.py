@@ -20,11 +20,11 @@ def with_fields(reader: Reader, fields: Mapping[str, Any] | None) -> Reader:
     if not isinstance(fields, Mapping) or not all(isinstance(name, str) for name in fields):
         raise InvalidType.of("fields", fields, "a dict of values by the names of fields")
     filters = {name: _filter_of(name, value) for name, value in fields.items()}
-    if fields and not reader.place.kind.has_groups:
+    if fields and not reader.location.kind.has_groups:
         reader = reader.where("payload_type = 'json'")
     for number, filter in enumerate(filters.values()):
         [texts] = filter.texts_in_arguments()
-        values = {f"field_{number}_{place}": text for place, text in enumerate(texts)}
+        values = {f"field_{number}_{index}": text for index, text in enumerate(texts)}
         alternatives = (f"{reader.sql.position(reader.payload_column, f':{name}')} > 0" for name in values)
         reader = reader.where(f"({' OR '.join(alternatives)})", **values)
 

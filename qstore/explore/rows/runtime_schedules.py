@@ -65,7 +65,7 @@ def _matching_values(
 
 def table(localkvs: Sequence[Reader], task: str | None, prefix: str) -> tuple[Sequence[Column], list[dict[str, Any]]]:
     """Return the columns and the rows of a data frame."""
-    rows = [{"store": each.place.name} | row for each in localkvs for row in matching(each, task, prefix)]
+    rows = [{"store": each.location.name} | row for each in localkvs for row in matching(each, task, prefix)]
     return (Column("store", "word"), *COLUMNS) if len(localkvs) > 1 else COLUMNS, rows
 
 

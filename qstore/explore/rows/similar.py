@@ -57,8 +57,8 @@ def joined(group: Sequence[Counted], field: str) -> Counted:
 def _pattern(errors: Sequence[str]) -> str:
     if len(set(errors)) == 1:
         return errors[0]
-    places = zip(*map(_pieces, errors), strict=True)
-    return "".join(texts[0] if len(set(texts)) == 1 else GAP for texts in places)
+    locations = zip(*map(_pieces, errors), strict=True)
+    return "".join(texts[0] if len(set(texts)) == 1 else GAP for texts in locations)
 
 
 def _pieces(error: str) -> list[str]:

@@ -29,7 +29,7 @@ from qstore.activity import ActivityRepository
 from qstore.activity.models import UtcDateTime
 from qstore.backends.backend import backend_of
 from qstore.backends.dialects import sql_of
-from qstore.calls.places import Tables, connected, rows_in, stored_name
+from qstore.calls.locations import Tables, connected, rows_in, stored_name
 from qstore.calls.rows import NO_TEXT, Sql, constant
 from qstore.common.clock import Clock
 from qstore.common.validation import check_text
@@ -77,13 +77,13 @@ def records(queues: Sequence[Reader], task: str | None) -> list[dict[str, Any]]:
         task = check_text("task", task)
     found = []
     for queue in queues:
-        steps = _select_steps([_calls_in([queue.place], queue.clock)]).subquery()
+        steps = _select_steps([_calls_in([queue.location], queue.clock)]).subquery()
         # The refs of a queue differ only in their ids, so a shorter ref has a lower id.
         query = select(steps).order_by(func.length(steps.c.ref), steps.c.ref, steps.c.started_at, steps.c.name)
         if task is not None:
             query = query.where(steps.c.task == task)
-        with connected(queue.place) as connection:
-            ActivityRepository(connection, naming=queue.place.mount).require_calls()
+        with connected(queue.location) as connection:
+            ActivityRepository(connection, naming=queue.location.mount).require_calls()
             with backend_of(connection).without_jit(connection):
                 rows = connection.execute(query).mappings().all()
         found += [{**row, "result": json.loads(row["result"] or "null")} for row in rows]

@@ -40,5 +40,5 @@ def terms_of(queue: Reader, message: Mapping[str, Any] | None = None) -> Terms:
 
     In an ordered queue, such a message is the placeholder of a cancelled call.
     """
-    can_be_call = message is None or bool(message["kind"]) or queue.place.kind.has_groups
-    return Terms(queue.place.name, can_be_call and is_task_queue(queue))
+    can_be_call = message is None or bool(message["kind"]) or queue.location.kind.has_groups
+    return Terms(queue.location.name, can_be_call and is_task_queue(queue))

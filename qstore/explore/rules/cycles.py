@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
-from qstore.calls.places import stored_name
+from qstore.calls.locations import stored_name
 from qstore.explore.activity.wait_graph import WaitGraph
 from qstore.explore.activity.waiting import has_calls_revision
 from qstore.explore.rules.records import Inquiry, Problem
@@ -19,10 +19,10 @@ def waiting_for_each_other(inquiry: Inquiry) -> Iterator[Problem]:
     reader = inquiry.reader
     if not inquiry.facts.counts.delayed.value or not has_calls_revision(reader):
         return
-    graph = WaitGraph(reader, inquiry.places)
+    graph = WaitGraph(reader, inquiry.locations)
     graph.follow(graph.with_dependencies())
     for cycle in islice(graph.cycles(), MOST_NAMED):
-        if cycle[0].queue == stored_name(reader.place):
+        if cycle[0].queue == stored_name(reader.location):
             refs = [graph.ref(each) for each in cycle]
             yield Problem(
                 "cycle",

@@ -35,7 +35,7 @@ def with_progress(
     others = [problem for problem in problems if problem.is_hint or problem.kind not in _EFFECTS_OF_ABSENCE]
     if any(problem.kind == "killed worker" and not problem.is_hint for problem in others):
         return others
-    return [*others, Problem("no worker", f"{absence(facts)}, so no call starts", START, queue=facts.place.name)]
+    return [*others, Problem("no worker", f"{absence(facts)}, so no call starts", START, queue=facts.location.name)]
 
 
 def _has_calls(facts: Facts, browse: Browse) -> bool:
@@ -44,23 +44,23 @@ def _has_calls(facts: Facts, browse: Browse) -> bool:
         return False
     if facts.workers:
         return True
-    oldest = browse.messages(facts.place.name, most=1).rows  # the application's own loop can take other messages
-    return bool(oldest) and terms_of(Reader(facts.place), oldest[0]).are_calls
+    oldest = browse.messages(facts.location.name, most=1).rows  # the application's own loop can take other messages
+    return bool(oldest) and terms_of(Reader(facts.location), oldest[0]).are_calls
 
 
 def _has_schedules(facts: Facts) -> bool:
-    queue = Reader(facts.place)
+    queue = Reader(facts.location)
     if any(not schedule.state.is_paused and schedule.marked_at is None for schedule in schedules_of_queue(queue)):
         return True
     localkv = localkv_of(queue)
-    return localkv is not None and facts.place.queue in due_queues(localkv)
+    return localkv is not None and facts.location.queue in due_queues(localkv)
 
 
 def _stalled(facts: Facts, browse: Browse, last_minute: datetime | None) -> Iterator[Problem]:
     """Report a call that has been ready for a minute, in which the queue has started none."""
     if facts.pause:
         return
-    name = facts.place.name
+    name = facts.location.name
     running = [message for worker in facts.alive for message in worker["messages"]]
     has_started = any(message["queue"] == name and facts.since(message["started_at"]) < MINUTE for message in running)
     has_ended = last_minute is not None and facts.since(last_minute) < 2 * MINUTE
@@ -83,16 +83,16 @@ def _has_idle_worker(facts: Facts) -> bool:
 
     A heartbeat can be seconds old. If more calls are in flight than the heartbeats list, some have started since.
     """
-    listed = sum(message["queue"] == facts.place.name for worker in facts.alive for message in worker["messages"])
+    listed = sum(message["queue"] == facts.location.name for worker in facts.alive for message in worker["messages"])
     if facts.counts.in_flight.value > listed:
         return False
     return any(not worker["messages"] and facts.since(worker["started_at"]) >= MINUTE for worker in facts.alive)
 
 
 def _longest_wait(facts: Facts, browse: Browse) -> float:
-    if not facts.place.kind.has_groups:
+    if not facts.location.kind.has_groups:
         return facts.counts.oldest_ready or 0
     # An ordered queue does not store since when a call has been ready. The queue has ended none for a minute.
-    ready = browse.messages(facts.place.name, state="ready", most=1).rows
-    call = status_of(Reader(facts.place), ready[0]["id"]) if ready else None
+    ready = browse.messages(facts.location.name, state="ready", most=1).rows
+    call = status_of(Reader(facts.location), ready[0]["id"]) if ready else None
     return 0 if call is None or call.sent_at is None else facts.since(call.sent_at)

@@ -18,7 +18,7 @@ from qstore.explore.rows.terms import Terms
 class Facts:
     """The capped counts of a queue, and its records from `view.activity`. Attempts are those of the last hour."""
 
-    place: StoreLocation
+    location: StoreLocation
     terms: Terms
     now: datetime
     counts: Counts
@@ -61,7 +61,7 @@ class Inquiry:
     browse: Browse
     reader: Reader
     situation: Situation | None
-    places: tuple[StoreLocation, ...]
+    locations: tuple[StoreLocation, ...]
     """All stores of the view, because a call can wait for calls of other queues."""
 
 

@@ -38,8 +38,8 @@ class Tables(Protocol):
         """The names of the tables that the stores of its mount share."""
 
 
-class Place(Tables, Protocol):
-    """The tables of a store together with a bind of their database, such as an item of `View.places`."""
+class Location(Tables, Protocol):
+    """The tables of a store together with a bind of their database, such as an item of `View.locations`."""
 
     @property
     def bind(self) -> Bind:
@@ -57,7 +57,7 @@ class MountedTables:
 
 
 @dataclass(frozen=True, slots=True)
-class MountedPlace(MountedTables):
+class MountedLocation(MountedTables):
     """A mounted store in a database."""
 
     bind: Bind
@@ -74,21 +74,21 @@ def rows_in(queue: Tables, clock: Clock | None) -> Rows:
 
 
 @contextmanager
-def connected(place: Place, transaction: Bind | None = None) -> Iterator[Connection]:
+def connected(location: Location, transaction: Bind | None = None) -> Iterator[Connection]:
     """Yield a connection for reading: a new connection of the store's engine, or the connection of a transaction."""
-    bind = place.bind if transaction is None else transaction
-    engine = engine_of(bind, place.naming)
+    bind = location.bind if transaction is None else transaction
+    engine = engine_of(bind, location.naming)
     try:
-        with translating_errors(engine), reading(bind, place.naming) as connection:
+        with translating_errors(engine), reading(bind, location.naming) as connection:
             yield connection
     except DBAPIError as error:
         if not is_missing_table(error):
             note_store_error(error, engine)
             raise
         raise FormatError(
-            f"tables of {place.name} are missing.{missing_table_advice(error, place.naming.schema)} Run your"
+            f"tables of {location.name} are missing.{missing_table_advice(error, location.naming.schema)} Run your"
             " migrations, or qstore.migrate.upgrade() with the same naming",
             found=in_one_line(error),
-            supported=ALL_FORMATS[place.store].marker,
+            supported=ALL_FORMATS[location.store].marker,
             target=display_name(engine),
         ) from error
