@@ -26,32 +26,35 @@ Chosen = Sequence[tuple[StoreLocation, DeadLetters]]
 
 
 @dataclass(frozen=True, slots=True)
-class Changing:
-    """The dead letters that the command's arguments choose: those with `ids`, or else the first `most` matches."""
+class DeadLetterChange:
+    """Redrives or deletes the dead letters with `ids`, or else those that match the command's filters."""
 
     view: View
     place: str
+    """The file, data directory or URL that `view` reads. A change opens it again, for writing."""
     prefix: str | None
     schema: str | None
     chosen: Chosen
+    """The location of each chosen queue, and its dead letters that match the filters."""
     ids: list[int] | None
-    most: int | None
+    max_per_queue: int | None
+    """How many matches to change in each queue, lowest ids first. None means all. It does not apply to `ids`."""
     json: bool
 
     def redrive(self) -> None:
-        """Return the dead letters to their queues. A call that a plain retry leaves does not count towards `most`."""
+        """Return the dead letters to their queues. Calls that a plain retry leaves do not use up `max_per_queue`."""
         action = Action("retry", in_bulk=not self.ids)
         matches = self._matches()
-        if self.most:
+        if self.max_per_queue:
             refused = actions.plan(self.view.locations, action, matches).effects.unchanged
-            matches = matches.without(self._beyond_most(matches.without(refused)))
+            matches = matches.without(self._beyond_maximum(matches.without(refused)))
         plan = announce(self.view.locations, action, matches)
         self._apply(action, plan.selection, plan.effects.unchanged)
         if plan.effects.unchanged and self.ids:
             raise typer.Exit(1)
 
     def delete(self, *, keeps_awaited: bool, asks: bool, is_filtered: bool) -> None:
-        """Delete the dead letters. The calls that are kept do not count towards `most`."""
+        """Delete the dead letters. The calls that are kept do not count towards `max_per_queue`."""
         action = Action("delete", in_bulk=not self.ids)
         matches = self._matches()
         kept = self._to_keep(matches, keeps_awaited=keeps_awaited)
@@ -60,7 +63,7 @@ class Changing:
             echo(f"Keeping {counted(len(kept), 'dead call')} for {reasons}: {first_refs(kept)}.", err=True)
         matches = matches.without(kept)
         selection = announce(
-            self.view.locations, action, matches.without(self._beyond_most(matches)), asks=asks
+            self.view.locations, action, matches.without(self._beyond_maximum(matches)), asks=asks
         ).selection
         if asks and selection.count:
             self._confirm(selection)
@@ -71,21 +74,21 @@ class Changing:
         self._apply(action, selection.without(kept), kept)
 
     def _matches(self) -> Selection:
-        """Choose the dead letters. In a queue of tasks, `most` applies later."""
+        """Choose the dead letters. In a queue of tasks, `max_per_queue` applies later."""
         selection = Selection()
         for queue, letters in self.chosen:
             if self.ids:
                 selection.dead[queue.name] = ids_in(queue, "dead_letters", self.ids)
             else:
-                most = None if queue in task_queues(self.view.locations) else self.most
-                selection.dead[queue.name] = {id for batch in letters.batches(most=most) for id in batch}
+                maximum = None if queue in task_queues(self.view.locations) else self.max_per_queue
+                selection.dead[queue.name] = {id for batch in letters.batches(most=maximum) for id in batch}
         return selection
 
-    def _beyond_most(self, calls: Selection) -> list[CallId]:
-        """Return the calls of each queue that come after the first `most`."""
-        if self.ids or not self.most:
+    def _beyond_maximum(self, calls: Selection) -> list[CallId]:
+        """Return the calls of each queue that come after the first `max_per_queue`."""
+        if self.ids or not self.max_per_queue:
             return []
-        return [CallId(queue, id) for queue, ids in calls.dead.items() for id in sorted(ids)[self.most :]]
+        return [CallId(queue, id) for queue, ids in calls.dead.items() for id in sorted(ids)[self.max_per_queue :]]
 
     def _to_keep(self, matches: Selection, *, keeps_awaited: bool) -> set[CallId]:
         if keeps_awaited:
