@@ -27,43 +27,24 @@ SECTIONS = {
     "light_load": "20 tasks a second against other task queues",
     "fleet": "the same load with 1, 4 and 16 workers",
     "limits": "a concurrency limit that is reached, against pgqueuer",
-    "start": "the start of an application and of a worker",
     "workflows": "workflows against other engines",
-    "real_work": "a request and a handler on the application's engine",
     "mounted": "the stores as the README sets them up, on each database",
     "parking": "steps, limits and calls with after=",
     "backlog": "the pace and the CPU time under a limit, with a long backlog",
     "waiting_calls": "an idle worker beside many waiting calls",
     "distance": "the pace with a database that is 2 ms away",
     "claim": "claims in a large store",
-    "cycle": "publish, claim and ack",
-    "kv": "get and put",
     "keys": "the localkv against diskcache, Django's database cache and Redis",
     "eviction": "the hits of a bounded cache against diskcache and Redis",
     "topics": "topics against Redis and plain NOTIFY",
-    "async": "awaited calls",
-    "queue": "receives in a large queue",
-    "waiting": "calls that wait for messages",
-    "processes": "several processes",
     "batches": "batches and threads",
     "peers": "other packages",
     "postgres": "PostgreSQL",
     "mysql": "MySQL or MariaDB",
     "mysql_tasks": "tasks on MySQL or MariaDB against huey",
-    "settings": "payloads, page size, checkpoints",
-    "memory": "peak memory",
-    "workers": "workers with an empty handler",
-    "idle": "a worker with ten idle queues",
-    "activity": "the activity store after a million messages",
-    "dashboard": "the pages of the dashboard with a million messages",
-    "transfer": "import against export",
     "conversion": "a localkv to localkv.v2 and back",
-    "turso": "turso against sqlite3",
 }
-"""What each section measures. The section's module has the same name, except for those in `MODULES`."""
-
-MODULES = {"async": "async_cycle"}
-"""Modules of sections whose names are Python keywords."""
+"""What each section measures. The section's module has the same name."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -93,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _run(section: str, scale: Scale) -> list[Line]:
     """Run a section, and print each result at once."""
-    module = import_module(f"tests.benchmarks.{MODULES.get(section, section)}")
+    module = import_module(f"tests.benchmarks.{section}")
     print(f"\n{section}: {str(module.__doc__).strip().splitlines()[0]}", flush=True)
     gc.collect()
     gc.freeze()  # exclude the imported modules from garbage collection, which runs before each round

@@ -11,7 +11,7 @@ import time
 from sqlalchemy import bindparam, text
 from sqlalchemy.orm import Session
 
-from tests.benchmarks.real_work import Row
+from tests.benchmarks.models import Row
 from tests.benchmarks.task_queues import Application
 
 CREATE = text("CREATE TABLE bare_calls (id integer PRIMARY KEY, state text NOT NULL)")

@@ -4,11 +4,10 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
-from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository, migrate, open_engine
-from qstore.formats.naming import NATIVE, Naming
+from qstore import TransportRepository, migrate, open_engine
 from tests.benchmarks.raw import EVENT
 
-__all__ = ["fill", "fill_raw_queue", "filled_kv", "filled_queue", "filled_transport", "numbers", "transport_rows"]
+__all__ = ["filled_transport"]
 
 
 def numbers(many: int) -> str:
@@ -34,33 +33,7 @@ def filled_transport(path: Path, *, messages: int, groups: int, parked: int = 0)
     return fill(path, *transport_rows(messages, groups, parked))
 
 
-def filled_queue(path: Path, *, due: int, in_flight: int = 0, expired: int = 0) -> Path:
-    """Create a queue with messages that are due, in flight, or due again after their visibility timeout expired."""
-    LocalQueueRepository.open(f"sqlite:///{path}").close()
-    columns = "INSERT INTO messages (payload_type, payload_data, enqueued_at, visible_at, attempt, receipt_handle)"
-    return fill(
-        path,
-        f"{numbers(in_flight)} {columns} SELECT 'text', '{EVENT}', 1 + i / 10, 9000000000000 + i, 1, 'r' || i FROM n",
-        f"{numbers(expired)} {columns} SELECT 'text', '{EVENT}', 1 + i / 10, 500000 + i, 1, 'r' || i FROM n",
-        f"{numbers(due)} {columns} SELECT 'text', '{EVENT}', 1000000 + i / 10, 1000000 + i / 10, 0, NULL FROM n",
-    )
-
-
-def fill_raw_queue(connection: sqlite3.Connection, messages: int) -> None:
-    """Insert due messages into the table of the reference implementation."""
-    connection.execute(
-        f"""{numbers(messages)} INSERT INTO messages (payload_type, payload_data, enqueued_at, visible_at, attempt)
-            SELECT 'text', '{EVENT}', 1000000 + i / 10, 1000000 + i / 10, 0 FROM n"""
-    )
-
-
-def filled_kv(path: Path, *, keys: int) -> Path:
-    """Create a key-value store with the keys `k00000000`, `k00000001`, …"""
-    LocalKvRepository.open(f"sqlite:///{path}").close()
-    return fill(path, f"{numbers(keys)} INSERT INTO kv (key, value) SELECT printf('k%08d', i), '{EVENT}' FROM n")
-
-
-def fill(path: Path, *statements: str, naming: Naming = NATIVE) -> Path:
+def fill(path: Path, *statements: str) -> Path:
     """Execute statements on a store without its triggers and indexes.
 
     Then restore them, and rebuild the side tables.
@@ -80,6 +53,6 @@ def fill(path: Path, *statements: str, naming: Naming = NATIVE) -> Path:
         connection.execute("COMMIT")
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
     engine = open_engine(path)
-    migrate.repair(engine, naming=naming)
+    migrate.repair(engine)
     engine.dispose()
     return path

@@ -1,33 +1,26 @@
-"""Opens and uses other queues and key-value stores as their documentation recommends, with our durability.
+"""Opens and uses other queues as their documentation recommends, with our durability.
 
 The functions get the module as `Any`, because it may not be installed where the types are checked.
 """
 
-import sqlite3
 from collections.abc import Callable
-from importlib import import_module
-from itertools import count
 from pathlib import Path
 from typing import Any
 
 from qstore.backends.sqlite.file import Durability
-from tests.benchmarks.raw import EVENT, connected
+from tests.benchmarks.raw import EVENT
 
 __all__ = [
     "Opened",
     "Used",
-    "diskcache",
     "diskcache_queue",
-    "dramatiq",
     "huey",
-    "kombu",
     "litequeue",
     "persistqueue",
-    "sqlitedict",
 ]
 
 Used = tuple[Callable[[], object], Callable[[], object], Callable[[], object]]
-"""A function that sends, receives and acks a message, or puts a value; cleanup, which is not timed; and close."""
+"""A function that sends, receives and acks a message; cleanup, which is not timed; and close."""
 
 Opened = Callable[[Any, Path, Durability], Used]
 
@@ -78,84 +71,12 @@ def huey(module: Any, directory: Path, durability: Durability) -> Used:
     return cycle, _nothing, storage.close
 
 
-def dramatiq(module: Any, directory: Path, durability: Durability) -> Used:
-    """Uses the broker and the consumer without workers and middleware. Acknowledged messages stay for 30 days."""
-    message = import_module("dramatiq").Message
-    broker = module.SQLiteBroker(url=str(directory / "queue.sqlite"), middleware=[])
-    broker.declare_queue("queue")
-    consumer = broker.consume("queue")
-    for database in (broker.db, consumer.db):
-        database.conn.execute(f"PRAGMA synchronous={durability}")
-
-    def cycle() -> None:
-        broker.enqueue(message(queue_name="queue", actor_name="actor", args=(EVENT,), kwargs={}, options={}))
-        consumer.ack(next(consumer))
-
-    def close() -> None:
-        for database in (broker.db, consumer.db):
-            database.conn.close()
-
-    return cycle, _nothing, close
-
-
-def kombu(module: Any, directory: Path, durability: Durability) -> Used:
-    """Uses the SQLAlchemy transport on a file in WAL mode. Received messages stay until a purge."""
-    path = directory / "queue.sqlite"
-    connected(path).close()
-
-    def creator() -> sqlite3.Connection:
-        connection = sqlite3.connect(path, check_same_thread=False)
-        connection.execute(f"PRAGMA synchronous={durability}")
-        return connection
-
-    broker = module.Connection(f"sqla+sqlite:///{path}", transport_options={"creator": creator})
-    queue = broker.SimpleQueue("queue")
-
-    def cycle() -> None:
-        queue.put(EVENT)
-        queue.get_nowait().ack()
-
-    def close() -> None:
-        channel = queue.channel
-        queue.close()
-        channel.session.close()
-        engine, _ = channel._engines.pop(channel.connection.client.hostname)
-        engine.dispose()
-        broker.release()
-
-    return cycle, queue.clear, close
-
-
 def diskcache_queue(module: Any, directory: Path, durability: Durability) -> Used:
     """Uses push and pull."""
-    cache = _cache(module, directory, durability)
+    cache = module.Cache(str(directory), sqlite_synchronous=2 if durability == "full" else 1)
 
     def cycle() -> None:
         cache.push(EVENT)
         assert cache.pull()[1] == EVENT
 
     return cycle, _nothing, cache.close
-
-
-def diskcache(module: Any, directory: Path, durability: Durability) -> Used:
-    """Puts a value."""
-    cache = _cache(module, directory, durability)
-    numbers = count()
-    return lambda: cache.set(f"k{next(numbers) % 20:08}", b"%012d" % next(numbers)), _nothing, cache.close
-
-
-def sqlitedict(module: Any, directory: Path, durability: Durability) -> Used:
-    """Puts a value and waits for the commit."""
-    kept = module.SqliteDict(str(directory / "dict.sqlite"), journal_mode="WAL")
-    kept.conn.execute(f"PRAGMA synchronous={durability}")
-    numbers = count()
-
-    def put() -> None:
-        kept[f"k{next(numbers) % 20:08}"] = b"%012d" % next(numbers)
-        kept.commit(blocking=True)
-
-    return put, _nothing, kept.close
-
-
-def _cache(module: Any, directory: Path, durability: Durability) -> Any:
-    return module.Cache(str(directory), sqlite_synchronous=2 if durability == "full" else 1)

@@ -1,4 +1,4 @@
-"""Other durable queues and key-value stores on SQLite, with the same durability.
+"""Other durable queues on SQLite, with the same durability.
 
 The transport delivers the messages of a group in order. The other queues do not. So they are also compared with
 the localqueue, which has similar guarantees.
@@ -12,7 +12,7 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository
+from qstore import LocalQueueRepository, TransportRepository
 from qstore.backends.sqlite.file import Durability
 from tests.benchmarks import peer_clients
 from tests.benchmarks.cycle import cycles, event_of
@@ -21,7 +21,7 @@ from tests.benchmarks.measuring import Contender, Scale, interleaved
 from tests.benchmarks.peer_clients import Opened
 from tests.benchmarks.raw import EVENT
 
-__all__ = ["KEY_VALUE", "QUEUES", "Peer", "distinct_puts", "lines", "named", "queue_cycles", "repeated"]
+__all__ = ["QUEUES", "Peer", "distinct_puts", "lines", "named", "queue_cycles", "repeated"]
 
 
 class Peer(NamedTuple):
@@ -50,14 +50,6 @@ QUEUES = (
         "no acks: a received message is deleted. No order by group",
         acknowledges=False,
     ),
-    Peer("dramatiq-sqlite", "dramatiq_sqlite", peer_clients.dramatiq, "no leases, no order at all"),
-    Peer(
-        "kombu",
-        "kombu",
-        peer_clients.kombu,
-        "acks are not stored: a received message is deleted. No order by group",
-        acknowledges=False,
-    ),
     Peer(
         "diskcache",
         "diskcache",
@@ -67,22 +59,13 @@ QUEUES = (
     ),
 )
 
-KEY_VALUE = (
-    Peer("diskcache", "diskcache", peer_clients.diskcache, "evicts when it is full"),
-    Peer("sqlitedict", "sqlitedict", peer_clients.sqlitedict, "no expiry, one process writes"),
-)
-
-KOMBU = at_least(15)
-"""How many times as fast as a queue on SQLAlchemy's ORM the localqueue should be."""
-
 
 def lines(directory: Path, scale: Scale) -> Iterator[Line]:
-    """Measure one message in each queue, and a put and a get in each key-value store."""
+    """Measure one message in each queue."""
     equal = sum(peer.equal for peer in QUEUES)
     yield plain("peers that acknowledge and keep order by group", equal, f"of {len(QUEUES)}")
     for durability in scale.durabilities:
         yield from _queues(directory, durability, scale)
-        yield from _key_values(directory, durability, scale)
 
 
 def named(package: str) -> str | None:
@@ -117,26 +100,7 @@ def _queues(directory: Path, durability: Durability, scale: Scale) -> Iterator[L
         note = f"{peer.package}: {peer.lacks}" if durability == "normal" else ""
         ahead: Limit | None = at_least(1) if peer.equal else None
         yield faster(f"{what}, transport", figures, "transport", name, ahead)
-        limit = KOMBU if peer.package == "kombu" and durability == "normal" else None
-        yield faster(f"{what}, localqueue", figures, "localqueue", name, limit, note)
-
-
-def _key_values(directory: Path, durability: Durability, scale: Scale) -> Iterator[Line]:
-    with ExitStack() as stack:
-        kv = stack.enter_context(
-            LocalKvRepository.open(f"sqlite:///{directory}/{durability}-kv.sqlite", durability=durability)
-        )
-        puts = _entered(KEY_VALUE, directory / f"kv-{durability}", durability, stack)
-        puts["ours"] = Contender(distinct_puts(kv.put))
-        figures = interleaved(puts, scale, times=scale.of(200, 20) if durability == "normal" else 3)
-    for peer in KEY_VALUE:
-        name = named(peer.package)
-        what = f"put, {durability.upper()}"
-        if name is None:
-            yield missing(what, peer.package, "not installed: pip install 'qstore[bench]'")
-        else:
-            note = f"{peer.package}: {peer.lacks}" if durability == "normal" else ""
-            yield faster(what, figures, "ours", name, note=note)
+        yield faster(f"{what}, localqueue", figures, "localqueue", name, note=note)
 
 
 def _entered(

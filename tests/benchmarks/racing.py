@@ -9,9 +9,9 @@ from statistics import median
 from sqlalchemy import URL, func, select
 
 from tests.benchmarks.lines import Line, missing, number
+from tests.benchmarks.models import Base, Row
 from tests.benchmarks.peers import named
 from tests.benchmarks.postgres import cpu_time, server_processes, syncing
-from tests.benchmarks.real_work import Base, Row
 from tests.benchmarks.statements import count_sqlite_statements, count_statements, statements_in
 from tests.benchmarks.task_queues import Application
 from tests.support import postgres

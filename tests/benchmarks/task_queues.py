@@ -9,6 +9,7 @@ import asyncio
 import os
 import struct
 import time
+import warnings
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
@@ -19,9 +20,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
-from tests.benchmarks.real_work import Row
+from tests.benchmarks.models import Row
 from tests.benchmarks.server_peers import conninfo
-from tests.benchmarks.workers import procrastinate_app
 
 __all__ = ["CONCURRENCY", "Application", "AsyncQstore", "Huey", "PgQueuer", "Procrastinate", "Qstore"]
 
@@ -233,7 +233,10 @@ class Procrastinate(Application):
 
     def __init__(self, url: URL, directory: Path) -> None:
         super().__init__(url, directory)
-        self._app = procrastinate_app(conninfo(url))
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # from imports of the package
+            module = import_module("procrastinate")
+        self._app = module.App(connector=module.PsycopgConnector(conninfo=conninfo(url)))
         self._app.task(name="nothing")(self.note_call)
         self._app.task(name="row")(self._add_row)
 

@@ -10,10 +10,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from sqlalchemy import create_engine
 
 from tests.benchmarks import __main__ as command
-from tests.benchmarks import filling, lines, measuring, peers, real_work
+from tests.benchmarks import filling, lines, measuring, peers
 from tests.benchmarks.lines import Line, at_least, at_most
 from tests.benchmarks.measuring import Contender, Scale
 
@@ -171,7 +170,7 @@ def test_unknown_section_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
 
 @pytest.mark.parametrize("section", command.SECTIONS)
 def test_each_section_is_a_module_with_a_description(section: str) -> None:
-    module = importlib.import_module(f"tests.benchmarks.{command.MODULES.get(section, section)}")
+    module = importlib.import_module(f"tests.benchmarks.{section}")
     assert module.__doc__
     assert callable(module.lines)
 
@@ -187,22 +186,15 @@ def test_large_numbers_are_shortened(number: int, said: str) -> None:
 
 
 def test_store_filled_in_bulk_is_complete(tmp_path: Path) -> None:
-    from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository, migrate, open_engine
+    from qstore import TransportRepository, migrate, open_engine
 
     transport = filling.filled_transport(tmp_path / "transport.sqlite", messages=90, groups=10, parked=10)
-    queue = filling.filled_queue(tmp_path / "localqueue.sqlite", due=10, in_flight=10, expired=10)
-    kv = filling.filled_kv(tmp_path / "localkv.sqlite", keys=10)
-    for path in (transport, queue, kv):
-        engine = open_engine(path)
-        assert migrate.check(engine) == ()
-        engine.dispose()
+    engine = open_engine(transport)
+    assert migrate.check(engine) == ()
+    engine.dispose()
     with TransportRepository.open(transport) as opened:
         claimed = [opened.claim("worker", 60) for _ in range(11)]
     assert [lease and lease.group_id for lease in claimed] == [*(f"g{n}" for n in range(10)), None]
-    with LocalQueueRepository.open(f"sqlite:///{queue}") as opened_queue:
-        assert [message.attempt for message in opened_queue.receive(100)] == [2] * 10 + [1] * 10
-    with LocalKvRepository.open(f"sqlite:///{kv}") as opened_kv:
-        assert len(list(opened_kv.iter_prefix("k"))) == 10
 
 
 def test_missing_figure_is_null_in_json() -> None:
@@ -214,17 +206,8 @@ def test_missing_figure_is_null_in_json() -> None:
 def test_missing_packages_are_listed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "named", lambda package: None)
     shown = [line for line in peers.lines(tmp_path, QUICK) if line.note.startswith("not installed")]
-    assert {line.baseline for line in shown} == {peer.package for peer in (*peers.QUEUES, *peers.KEY_VALUE)}
+    assert {line.baseline for line in shown} == {peer.package for peer in peers.QUEUES}
     assert not any(line.fails for line in shown)
-
-
-def test_real_work_fails_if_a_contender_adds_no_rows(tmp_path: Path) -> None:
-    engine = create_engine(f"sqlite:///{tmp_path}/app.sqlite")
-    application = real_work.Application("SQLite", engine)
-    application.requests = {"idle": Contender(measuring.nothing)}
-    with pytest.raises(RuntimeError, match=r"the contenders for a request added \d+ rows, expected"):
-        next(application.measure(QUICK))
-    engine.dispose()
 
 
 def test_counts_have_no_decimals() -> None:

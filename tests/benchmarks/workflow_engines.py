@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import steps
-from tests.benchmarks.real_work import Row
+from tests.benchmarks.models import Row
 from tests.benchmarks.server_peers import conninfo
 from tests.benchmarks.task_queues import Application
 from tests.support import postgres
