@@ -21,14 +21,14 @@ def doctor(place: Place, queue: Queue = None, json: Json = False, prefix: Prefix
     Exit code 1 if there is a problem. Hints come last, and do not change the exit code.
     """
     findings = examine(place, naming=naming_of(prefix, schema), queue=queue)
-    has_problems = any(each.severity == "problem" for each in findings)
-    commands = [shell_commands(each.command, place, prefix, schema) for each in findings]
+    has_problems = any(finding.severity == "problem" for finding in findings)
+    commands = [shell_commands(finding.command, place, prefix, schema) for finding in findings]
     if json:
         found = zip(findings, commands, strict=True)
-        print_json([{**asdict(each), "command": command} for each, command in found])
+        print_json([{**asdict(finding), "command": command} for finding, command in found])
     else:
         if not has_problems:
             typer.echo("No problems found.")
-        for each, command in zip(findings, commands, strict=True):
-            echo_lines(str(each), command)
+        for finding, command in zip(findings, commands, strict=True):
+            echo_lines(str(finding), command)
     raise typer.Exit(1 if has_problems else 0)

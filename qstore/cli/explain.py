@@ -47,7 +47,7 @@ def explain(
     """
     with viewing(place, queue, prefix, schema) as view:
         asked = {"group_id": group, "ref": ref, "seq": seq, "id": id, "key": key}
-        is_asked = any(each is not None for each in asked.values())
+        is_asked = any(value is not None for value in asked.values())
         _refuse_without_transport(view, group, seq)
         summaries = [] if is_asked else view.summary()
         questions = _where_to_ask(view, asked) if is_asked else list(_first_of_each_queue(view, summaries))
@@ -91,20 +91,24 @@ def _where_to_ask(view: View, asked: dict[str, Any]) -> list[tuple[str, dict[str
     if asked["ref"] is not None:
         return [("", asked)]
     store = TRANSPORT.name if asked["id"] is None else LOCALQUEUE.name
-    names = [each.name for each in view.locations if each.store == store and each.label and asked["key"] is None]
+    names = [
+        location.name
+        for location in view.locations
+        if location.store == store and location.label and asked["key"] is None
+    ]
     found = {name: view.explain(**asked, queue=name) for name in names}
-    having = [name for name, each in found.items() if each.state != "absent"]
-    having = having or [name for name, each in found.items() if "call_state" in each.data]
+    having = [name for name, explanation in found.items() if explanation.state != "absent"]
+    having = having or [name for name, explanation in found.items() if "call_state" in explanation.data]
     return [(f"{name}: ", {**asked, "queue": name}) for name in having] or [("", asked)]
 
 
 def _first_of_each_queue(view: View, summaries: list[Summary]) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the name of each queue, and the arguments with which `View.explain` explains its first message."""
-    for each in summaries:
-        if (queue := QUEUES.get(each.store)) and each.error is None:
+    for summary in summaries:
+        if (queue := QUEUES.get(summary.store)) and summary.error is None:
             kind, key = ("groups", "group_id") if queue.has_groups else (queue.rows_kind, queue.key)
-            if (rows := view.peek(kind, 1, queue=each.name)) and rows[0].get("state") != "empty":
-                yield f"{each.name}: ", {key: rows[0][key], "queue": each.name}
+            if (rows := view.peek(kind, 1, queue=summary.name)) and rows[0].get("state") != "empty":
+                yield f"{summary.name}: ", {key: rows[0][key], "queue": summary.name}
 
 
 def _explain_dead_letters(
@@ -114,7 +118,7 @@ def _explain_dead_letters(
 
     Returns True if there are any.
     """
-    counts = {each.name: each.count("dead") for each in summaries if each.count("dead")}
+    counts = {summary.name: summary.count("dead") for summary in summaries if summary.count("dead")}
     for name, count in counts.items():
         queue = view.place(name)
         are_calls = is_dead_call(Reader(queue))

@@ -89,12 +89,12 @@ def history(
     """
     start = None if since is None else parse_when("--since", since)
     filters: Record = {"message_id": id, "failed": failed or None, "group_id": group, "error": error}
-    is_filtered = any(each is not None for each in filters.values())
+    is_filtered = any(value is not None for value in filters.values())
     if totals and is_filtered:
         raise InvalidInput("--totals", "expected no ID, --failed, --group or --error. Use --kind, --since and --queue")
     with viewing(place, queue, prefix, schema) as view:
         queues = chosen_queues(view, store, None)
-        names: list[str | None] = [None] if store is None else [each.name for each in queues]
+        names: list[str | None] = [None] if store is None else [location.name for location in queues]
         if not (sources := [source for name in names for source in view.activity.sources(name)]):
             say_that_nothing_is_recorded(place, prefix, schema)
             raise typer.Exit(0 if id is None else 1)
@@ -102,25 +102,29 @@ def history(
         uncounted = []
         if totals:
             first_hour = _hour(sources[0].time(DAY if start is None else start))
-            minutes = [each for name in names for each in view.activity.totals(queue=name, since=first_hour)]
+            minutes = [total for name in names for total in view.activity.totals(queue=name, since=first_hour)]
             found = _hourly(minutes, kind)
-            uncounted = [] if json else [line for each in queues for line in _uncounted_backlog(view, each.name)]
+            uncounted = (
+                [] if json else [line for location in queues for line in _uncounted_backlog(view, location.name)]
+            )
         else:
             filters |= {"kind": kind, "since": start, "limit": most + 1}
-            found = [each for name in names for each in view.activity.attempts(queue=name, **filters)]
+            found = [
+                stored_attempt for name in names for stored_attempt in view.activity.attempts(queue=name, **filters)
+            ]
             if len(names) > 1:
                 found.sort(key=lambda attempt: attempt["started_at"], reverse=True)
     has_more = not totals and len(found) > most
     found = found[:most] if has_more else found
     if json:
-        for each in found:
-            print_json(each)
+        for record in found:
+            print_json(record)
     elif not found and totals:
         echo_lines("No totals match. Running workers write them every few seconds.", "Try an earlier --since.")
     elif not found:
         is_narrowed = is_filtered or kind is not None or since is not None
         echo_lines("No attempts match." if is_narrowed else "No attempts are recorded.", _WHAT_IS_KEPT)
-        explain = "\n".join(dict.fromkeys(f"explain PLACE --{each.kind.key} {id}" for each in queues))
+        explain = "\n".join(dict.fromkeys(f"explain PLACE --{location.kind.key} {id}" for location in queues))
         other = "history PLACE --totals" if id is None else explain
         echo_lines("See also:", shell_commands(other, place, prefix, schema))
     elif totals:
@@ -133,7 +137,11 @@ def history(
         echo(line)
     if has_more:
         echo("There are earlier attempts. To show more, pass a larger -n", err=json)
-    if not (json or totals) and id is None and (last := next((each for each in found if each["traceback"]), None)):
+    if (
+        not (json or totals)
+        and id is None
+        and (last := next((failure for failure in found if failure["traceback"]), None))
+    ):
         command = f"history PLACE {last['message_id']} --queue {last['queue']}"
         echo_lines("For the tracebacks of a message:", shell_commands(command, place, prefix, schema))
     raise typer.Exit(0 if found or id is None else 1)
@@ -142,20 +150,20 @@ def history(
 def show_attempts(attempts: list[Record]) -> None:
     """Print the result of `view.activity.attempts` with its tracebacks, the oldest attempt of each queue first."""
     before = None
-    for each in sorted(attempts, key=lambda attempt: (attempt["queue"], attempt["id"])):
-        kind = f" ({each['kind']})" if each["kind"] else ""
-        echo(f"{each['queue']} {each['message_id']}{kind}, attempt {each['attempt']}: {each['outcome']}")
-        time = f"{clock_time(each['started_at'])} UTC"
-        if _was_cut_off(each):
+    for row in sorted(attempts, key=lambda attempt: (attempt["queue"], attempt["id"])):
+        kind = f" ({row['kind']})" if row["kind"] else ""
+        echo(f"{row['queue']} {row['message_id']}{kind}, attempt {row['attempt']}: {row['outcome']}")
+        time = f"{clock_time(row['started_at'])} UTC"
+        if _was_cut_off(row):
             echo(f"  noticed {time}. Its start and its worker are not recorded: `qstore workers` lists lost workers")
         else:
-            echo(f"  started {time}, took {format_short_duration(each['duration'])}, on {each['worker_id']}")
-        if each["traceback"] and each["traceback"] == before:
+            echo(f"  started {time}, took {format_short_duration(row['duration'])}, on {row['worker_id']}")
+        if row["traceback"] and row["traceback"] == before:
             echo("  the same traceback as above")
         else:
-            for line in (each["traceback"] or each["error"] or "").rstrip("\n").split("\n"):
+            for line in (row["traceback"] or row["error"] or "").rstrip("\n").split("\n"):
                 echo(f"  {line}".rstrip(" "))
-        before = each["traceback"]
+        before = row["traceback"]
 
 
 def _was_cut_off(attempt: Record) -> bool:
@@ -167,17 +175,17 @@ def _show_list(attempts: list[Record], *, has_several: bool) -> None:
     headings = ("started (UTC)", "queue", "id", "kind", "attempt", "outcome", "took", "group", "error")
     rows = [
         (
-            clock_time(each["started_at"]),
-            each["queue"] if has_several else "",
-            str(each["message_id"]),
-            each["kind"] or "",
-            str(each["attempt"]),
-            "dead" if each["outcome"] == "dead-lettered" else each["outcome"],
-            "" if _was_cut_off(each) else format_short_duration(each["duration"]),
-            each["group_id"] or "",
-            each["error"] or "",
+            clock_time(attempt["started_at"]),
+            attempt["queue"] if has_several else "",
+            str(attempt["message_id"]),
+            attempt["kind"] or "",
+            str(attempt["attempt"]),
+            "dead" if attempt["outcome"] == "dead-lettered" else attempt["outcome"],
+            "" if _was_cut_off(attempt) else format_short_duration(attempt["duration"]),
+            attempt["group_id"] or "",
+            attempt["error"] or "",
         )
-        for each in attempts
+        for attempt in attempts
     ]
     print_list(headings, rows, right=("id", "attempt", "took"), long=2)
 
@@ -185,24 +193,24 @@ def _show_list(attempts: list[Record], *, has_several: bool) -> None:
 def _hourly(minutes: list[Record], kind: str | None) -> list[Record]:
     """Add up the totals of each queue and hour. The backlog is the last one of the hour, and includes all kinds."""
     hours: dict[tuple[str, datetime], Record] = {}
-    for each in minutes:
-        key = each["queue"], _hour(each["minute"])
+    for minute in minutes:
+        key = minute["queue"], _hour(minute["minute"])
         zeros = {"succeeded": 0, "failed": 0, "total_duration": 0.0, "longest_duration": 0.0, "backlog": None}
         hour = hours.setdefault(key, {"hour": key[1], "queue": key[0], **zeros})
-        if each["backlog"] is not None:
-            hour["backlog"] = each["backlog"]
-        if kind is None or kind == each["kind"]:
+        if minute["backlog"] is not None:
+            hour["backlog"] = minute["backlog"]
+        if kind is None or kind == minute["kind"]:
             for name in ("succeeded", "failed", "total_duration"):
-                hour[name] += each[name]
-            hour["longest_duration"] = max(hour["longest_duration"], each["longest_duration"])
-    having = {each["queue"] for each in minutes if kind is None or kind == each["kind"]}
+                hour[name] += minute[name]
+            hour["longest_duration"] = max(hour["longest_duration"], minute["longest_duration"])
+    having = {minute["queue"] for minute in minutes if kind is None or kind == minute["kind"]}
     return [hours[key] for key in sorted(hours) if key[0] in having]
 
 
 def _uncounted_backlog(view: View, queue: str) -> Iterator[str]:
     """Yield a sentence with the backlog of a queue that has no live worker. Only workers write it to the totals."""
     [counts] = view.browse.counts(queue)
-    if counts.backlog.value and not any(each["is_alive"] for each in view.activity.workers(queue=queue)):
+    if counts.backlog.value and not any(worker["is_alive"] for worker in view.activity.workers(queue=queue)):
         yield f"The backlog of {queue} is {counts.backlog} now. No worker is alive to record it."
 
 
@@ -210,17 +218,17 @@ def _show_hours(hours: list[Record], *, has_several: bool) -> None:
     headings = ("queue", "hour (UTC)", "succeeded", "failed", "average", "longest", "backlog")
     rows = [
         (
-            each["queue"] if has_several else "",
-            f"{each['hour']:%Y-%m-%d %H:%M}",
-            f"{each['succeeded']:,}",
-            f"{each['failed']:,}",
-            format_short_duration(each["total_duration"] / count)
-            if (count := each["succeeded"] + each["failed"])
+            hour["queue"] if has_several else "",
+            f"{hour['hour']:%Y-%m-%d %H:%M}",
+            f"{hour['succeeded']:,}",
+            f"{hour['failed']:,}",
+            format_short_duration(hour["total_duration"] / count)
+            if (count := hour["succeeded"] + hour["failed"])
             else "",
-            format_short_duration(each["longest_duration"]) if count else "",
-            "" if each["backlog"] is None else f"{each['backlog']:,}",
+            format_short_duration(hour["longest_duration"]) if count else "",
+            "" if hour["backlog"] is None else f"{hour['backlog']:,}",
         )
-        for each in hours
+        for hour in hours
     ]
     print_list(headings, rows, right=headings[2:], long=0)
 

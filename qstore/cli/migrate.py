@@ -226,8 +226,10 @@ def _refuse_unnamed_queue(options: Options, kind: str) -> None:
     """Raise InvalidInput if --to without --store would create a queue without a name beside named queues."""
     given = None if is_directory(options.place) else naming_of(options.prefix, options.schema)
     listed = list_stores(options.place, given) if kind in QUEUES else []
-    if any(each.queue for each in listed) and all(each.store != kind for each in listed):
-        found = ", ".join(each.name for each in listed)
+    if any(listed_store.queue for listed_store in listed) and all(
+        listed_store.store != kind for listed_store in listed
+    ):
+        found = ", ".join(listed_store.name for listed_store in listed)
         raise InvalidInput(
             "--to", f"expected a {kind} to upgrade, found only {found}. To add one without a name, pass --store {kind}"
         )
@@ -248,7 +250,7 @@ def _reporting_format(engine: Engine, naming: Naming, to: str | None, json: bool
 
 
 def _store_names(stores: list[Store] | None) -> list[str] | None:
-    return [each.value for each in stores] if stores else None
+    return [choice.value for choice in stores] if stores else None
 
 
 def _print_revisions(options: Options, json: bool) -> None:

@@ -50,12 +50,12 @@ def pause(
         _pause_task(place, task, reason, prefix, schema, json=json)
         return
     with open_view(place, naming=naming_of(prefix, schema)) as view:
-        for each in _queues_to_change(view, store, queue, prefix, schema, every=every):
-            with open_repository(each.kind.repository, place, prefix, schema, queue=each.name) as repository:
+        for location in _queues_to_change(view, store, queue, prefix, schema, every=every):
+            with open_repository(location.kind.repository, place, prefix, schema, queue=location.name) as repository:
                 repository.pause(reason)
-            for found in view.activity.pauses(queue=each.name):
+            for found in view.activity.pauses(queue=location.name):
                 if json:
-                    print_json({"store": each.store, "paused": True, **found})
+                    print_json({"store": location.store, "paused": True, **found})
                 else:
                     echo_pause(found, place, prefix, schema)
 
@@ -79,13 +79,13 @@ def resume(
         _resume_task(place, task, prefix, schema, json=json)
         return
     with open_view(place, naming=naming_of(prefix, schema)) as view:
-        for each in _queues_to_change(view, store, queue, prefix, schema, every=every):
-            with open_repository(each.kind.repository, place, prefix, schema, queue=each.name) as repository:
+        for location in _queues_to_change(view, store, queue, prefix, schema, every=every):
+            with open_repository(location.kind.repository, place, prefix, schema, queue=location.name) as repository:
                 was_paused = repository.resume()
             if json:
-                print_json({"store": each.store, "queue": each.name, "paused": False, "resumed": was_paused})
+                print_json({"store": location.store, "queue": location.name, "paused": False, "resumed": was_paused})
             else:
-                echo(f"{each.name}: {'resumed' if was_paused else 'was not paused'}")
+                echo(f"{location.name}: {'resumed' if was_paused else 'was not paused'}")
         if not json:
             for found in view.activity.paused_tasks():
                 echo_pause(found, place, prefix, schema)

@@ -73,6 +73,14 @@ def peek(
 
 def _default_kinds(locations: Sequence[StoreLocation]) -> list[str]:
     """Return the kinds of rows that `peek` shows by default."""
-    stores = [each for each in (*QUEUES.values(), LOCALKV) if any(location.kind is each for location in locations)]
-    shown = [each for each in stores if each.is_queue] if any(location.label for location in locations) else stores[:1]
-    return [each.rows_kind for each in shown]
+    stores = [
+        store_kind
+        for store_kind in (*QUEUES.values(), LOCALKV)
+        if any(location.kind is store_kind for location in locations)
+    ]
+    shown = (
+        [store_kind for store_kind in stores if store_kind.is_queue]
+        if any(location.label for location in locations)
+        else stores[:1]
+    )
+    return [store_kind.rows_kind for store_kind in shown]

@@ -113,7 +113,7 @@ class Slot:
 
     def keep_filled(self) -> int | None:
         """Start a child if one is due. Returns an exit code for the command if children cannot start."""
-        self._retired = [each for each in self._retired if each.poll() is None]
+        self._retired = [process for process in self._retired if process.poll() is None]
         if (child := self.child) is not None:
             code = child.poll()
             if child.retires_for is not None:
@@ -123,7 +123,7 @@ class Slot:
                     logger.error("process %d %s before its worker had started", child.process.pid, _ending(code))
                 return max(code, 1)
         if self.child is None and time.monotonic() >= self._starts_at:
-            used = {each.number for each in self._retired}  # two workers must not have the same id
+            used = {process.number for process in self._retired}  # two workers must not have the same id
             if free := [number for number in self._numbers if number not in used]:
                 self.child = Child(self._arguments, free[0])
         return None

@@ -27,7 +27,7 @@ def chosen_queues(
     view: View, store: QueueKind | None, queue: str | None, *, required: bool = True
 ) -> Sequence[StoreLocation]:
     """Return the queues that match --store and --queue. With `required`, a place without queues is an error."""
-    found = [each for each in view.locations if each.kind.is_queue]
+    found = [location for location in view.locations if location.kind.is_queue]
     if not found and (required or store):
         raise InvalidInput("PLACE", f"expected a transport or a localqueue, found only {', '.join(view.stores)}")
     if queue is not None:
@@ -36,7 +36,8 @@ def chosen_queues(
             raise InvalidInput("--queue", f"expected a {store}, found the {found[0].store} {queue!r}")
     if store is None:
         return found
-    return [each for each in found if each.store == store] or [view.place(store.value)]  # which raises FormatError
+    # `view.place` raises FormatError.
+    return [location for location in found if location.store == store] or [view.place(store.value)]
 
 
 def only_queue(queues: Sequence[StoreLocation]) -> StoreLocation:

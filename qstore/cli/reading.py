@@ -25,6 +25,6 @@ def viewing(place: str, queue: str | None, prefix: str | None, schema: str | Non
 
 def raise_errors(found: list[Summary], place: str, prefix: str | None, schema: str | None) -> None:
     """Raise an error if some of the stores cannot be read. Call this after the output for the other stores."""
-    if errors := [each.error for each in found if each.error]:
+    if errors := [summary.error for summary in found if summary.error]:
         command = shell_commands("doctor PLACE", place, prefix, schema)
         raise QstoreError(f"{'; '.join(errors)}. To check all stores, run: {command}")

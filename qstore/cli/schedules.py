@@ -109,12 +109,16 @@ def _of_worker(target: str, run: str | None, *, json: bool) -> None:
 
 def _listed(worker: Worker | AsyncWorker) -> list[dict[str, Any]]:
     with _tickers(worker) as tickers:
-        return sorted((row for each, engine in tickers for row in each.listed(engine)), key=lambda row: row["name"])
+        return sorted((row for ticker, engine in tickers for row in ticker.listed(engine)), key=lambda row: row["name"])
 
 
 def _run_now(worker: Worker | AsyncWorker, name: str) -> list[dict[str, Any]]:
     with _tickers(worker) as tickers:
-        known = {row["name"]: (each, engine) for each, engine in tickers for row in each.listed(engine)}
+        known = {
+            row["name"]: (known_ticker, engine)
+            for known_ticker, engine in tickers
+            for row in known_ticker.listed(engine)
+        }
         if name not in known:
             expected = f"one of {', '.join(sorted(known))}" if known else "a worker with schedules"
             raise InvalidInput("--run", f"expected {expected}, found {short_repr(name)}")
@@ -127,7 +131,7 @@ def _run_now(worker: Worker | AsyncWorker, name: str) -> list[dict[str, Any]]:
 def _tickers(worker: Worker | AsyncWorker) -> Iterator[list[tuple[Ticker, Engine]]]:
     queues = [(settings.periodic, engine_behind(settings.queue)) for settings in worker.all_settings]
     try:
-        yield [(each, engine) for periodic, engine in queues for each in periodic if isinstance(each, Ticker)]
+        yield [(job, engine) for periodic, engine in queues for job in periodic if isinstance(job, Ticker)]
     finally:
         for _, engine in queues:
             engine.dispose()  # an async connection must be closed while its event loop runs

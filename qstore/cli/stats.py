@@ -86,7 +86,7 @@ def stats(place: Place, queue: Queue = None, json: Json = False, prefix: Prefix 
 
 def _pauses(view: View, found: list[Summary]) -> dict[str, dict[str, Any]]:
     """Return the pauses by the names of their queues. Queues that cannot be read are left out."""
-    readable = [each.name for each in found if each.store in QUEUES and each.error is None]
+    readable = [summary.name for summary in found if summary.store in QUEUES and summary.error is None]
     asked = [None] if len(readable) == len(view.queues) else readable
     return {pause["queue"]: pause for name in asked for pause in view.activity.pauses(queue=name)}
 
@@ -99,7 +99,7 @@ def _all_pauses(view: View, found: list[Summary]) -> list[dict[str, Any]]:
 
 def _paused_tasks(view: View, found: list[Summary]) -> dict[str, list[dict[str, Any]]]:
     """Return the paused tasks by the names of the queues of their mount."""
-    readable = {each.name for each in found if each.error is None}
+    readable = {summary.name for summary in found if summary.error is None}
     queues = [location for location in view.locations if location.queue and location.name in readable]
     paused: dict[str, list[dict[str, Any]]] = {}
     for source in sources_of([Reader(location) for location in queues]):
@@ -151,7 +151,7 @@ def watch(
             screen = console()
             with Live(console=screen, auto_refresh=False) as live:
                 for found, before in updates:
-                    paused = (escape(describe_pause(each)) for each in _all_pauses(view, found))
+                    paused = (escape(describe_pause(active_pause)) for active_pause in _all_pauses(view, found))
                     live.update(Group(_summary_table(found, screen.width, before, pause), *paused), refresh=True)
             if not screen.is_terminal:
                 typer.echo()
@@ -171,14 +171,14 @@ def _updates(view: View, every: float, count: int | None) -> Iterator[tuple[list
 
 
 def _summary_table(found: list[Summary], width: int, before: list[Summary] | None = None, every: float = 1.0) -> Table:
-    rows = [cells(each) for each in found]
+    rows = [cells(summary) for summary in found]
     headings: tuple[str, ...] = HEADINGS
     if before is not None:
         headings = (*HEADINGS, "rows/s")
         speeds = [(new.rows - old.rows) / every for new, old in zip(found, before, strict=True)]
         rows = [(*row, f"{speed:+,.0f}" if speed else "") for row, speed in zip(rows, speeds, strict=True)]
     hidden = set[str]() if width >= FULL_WIDTH else {"format", "file", "log"}
-    if hidden and not any(each.count("dead") for each in found):
+    if hidden and not any(summary.count("dead") for summary in found):
         hidden.add("dead")
     kept = [index for index, name in enumerate(headings) if name not in hidden]
     return table(

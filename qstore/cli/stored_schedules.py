@@ -25,9 +25,11 @@ def print_schedules(view: View, task: str | None, key_prefix: str, most: int, *,
     """Print the schedules in code, and the first schedules that were made at run time."""
     of_code = in_code(view, task, key_prefix)
     stores = task_localkvs(view.locations)
-    found = ({"store": each.name} | row for each in stores for row in matching(Reader(each), task, key_prefix))
+    found = (
+        {"store": location.name} | row for location in stores for row in matching(Reader(location), task, key_prefix)
+    )
     if json:
-        for row in chain(({key: each[key] for key in _KEYS_IN_CODE} for each in of_code), islice(found, most)):
+        for row in chain(({key: schedule[key] for key in _KEYS_IN_CODE} for schedule in of_code), islice(found, most)):
             print_json(row)
     else:
         rows = [_run_time_cells(row, with_store=len(stores) > 1) for row in islice(found, most)]

@@ -41,12 +41,12 @@ def workers(
         if not sources:
             say_that_nothing_is_recorded(place, prefix, schema)
         elif json:
-            for each in found:
-                print_json(each)
+            for worker in found:
+                print_json(worker)
         else:
             now = sources[0].time(0)
-            print_list(_HEADINGS, [_cells(each, now) for each in found], right=("up for", "last seen"))
-            served = {name for each in found if each["is_alive"] for name in each["queues"]}
+            print_list(_HEADINGS, [_cells(worker, now) for worker in found], right=("up for", "last seen"))
+            served = {name for worker in found if worker["is_alive"] for name in worker["queues"]}
             if unserved := [name for name in view.queues if name not in served]:
                 which = f" for {', '.join(unserved)}" if served else ""
                 echo_lines(f"No worker is alive{which}. To start one:", "qstore work MODULE:WORKER")
@@ -70,8 +70,13 @@ def _cells(worker: dict[str, Any], now: datetime) -> tuple[str, ...]:
     until = now if worker["is_alive"] else worker["seen_at"]
     messages = sorted(worker["messages"], key=lambda message: message["started_at"])
     handling = [
-        " ".join(filter(None, (each["queue"], str(each["id"]), each["kind"], f"({_span(each['started_at'], until)})")))
-        for each in messages[:MOST_MESSAGES]
+        " ".join(
+            filter(
+                None,
+                (running["queue"], str(running["id"]), running["kind"], f"({_span(running['started_at'], until)})"),
+            )
+        )
+        for running in messages[:MOST_MESSAGES]
     ]
     if len(messages) > MOST_MESSAGES:
         handling.append(f"{len(messages) - MOST_MESSAGES:,} more")

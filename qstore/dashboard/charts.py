@@ -33,30 +33,30 @@ class Hour:
     @property
     def succeeded(self) -> int:
         """The number of attempts that succeeded."""
-        return sum(each.succeeded for each in self.minutes)
+        return sum(minute.succeeded for minute in self.minutes)
 
     @property
     def failed(self) -> int:
         """The number of attempts that failed."""
-        return sum(each.failed for each in self.minutes)
+        return sum(minute.failed for minute in self.minutes)
 
     @property
     def most_attempts(self) -> int:
         """The largest number of attempts in one minute."""
-        return max(each.succeeded + each.failed for each in self.minutes)
+        return max(minute.succeeded + minute.failed for minute in self.minutes)
 
     @property
     def largest_backlog(self) -> int:
         """The largest backlog that a worker has counted."""
-        return max(each.backlog or 0 for each in self.minutes)
+        return max(minute.backlog or 0 for minute in self.minutes)
 
     def attempt_bars(self) -> tuple[str, str]:
         """Return the SVG paths of the successes and of the failures."""
-        return attempt_bars([each.succeeded for each in self.minutes], [each.failed for each in self.minutes])
+        return attempt_bars([minute.succeeded for minute in self.minutes], [minute.failed for minute in self.minutes])
 
     def backlog_bars(self) -> str:
         """Return the SVG path of the backlog."""
-        return bars([each.backlog or 0 for each in self.minutes])
+        return bars([minute.backlog or 0 for minute in self.minutes])
 
 
 def last_hour(rows: Iterable[Mapping[str, Any]], queue: str, now: datetime) -> Hour:

@@ -41,9 +41,9 @@ def dead_filters(browse: Browse, queue: str, args: Mapping[str, str], *, show_pa
     if "older_than" in filters:
         filters["older_than"] = parse_duration("older_than", filters["older_than"])
     if (wanted := filters.pop("digest", None)) is not None:
-        reasons = (each["reason"] or "" for each in browse.dead_matches(queue, **filters).all_reasons)
+        reasons = (row["reason"] or "" for row in browse.dead_matches(queue, **filters).all_reasons)
         # If the error is gone, the filter must match nothing.
-        filters["exact_reason"] = next((each for each in reasons if digest(each) == wanted), f"digest {wanted}")
+        filters["exact_reason"] = next((reason for reason in reasons if digest(reason) == wanted), f"digest {wanted}")
     return filters
 
 
@@ -66,8 +66,8 @@ def with_similar(
     errors.
     """
     shown: Callable[[str], str] = str if show_payloads else before_values
-    reasons = [shown(each["reason"] or "") for each in found.all_reasons]
-    searches = MOST_SEARCHES if found.count > sum(each["count"] for each in found.all_reasons) else 0
+    reasons = [shown(counted["reason"] or "") for counted in found.all_reasons]
+    searches = MOST_SEARCHES if found.count > sum(counted["count"] for counted in found.all_reasons) else 0
     rows = []
     for group in similar_groups(found.all_reasons, "reason")[:MOST_GROUPS]:
         row = merged(group)
@@ -76,14 +76,14 @@ def with_similar(
             if not parts:  # no link could lead to them
                 rows += group
                 continue
-            own = next((part for part in parts if sum(part in each for each in reasons) == len(group)), None)
+            own = next((part for part in parts if sum(part in text for text in reasons) == len(group)), None)
             row |= {"part": own or parts[0], "is_mixed": own is None}
             if own and searches:
                 searches -= 1
                 reason = search_text(own, show_payloads=show_payloads)
                 row["count"] = browse.dead_matches(queue, **filters, reason=reason).count
         rows.append(row)
-    return sorted(rows, key=lambda each: -each["count"])[:MOST_GROUPS]
+    return sorted(rows, key=lambda listed: -listed["count"])[:MOST_GROUPS]
 
 
 def merged(group: Sequence[dict[str, Any]]) -> dict[str, Any]:

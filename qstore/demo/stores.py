@@ -26,7 +26,7 @@ def use_stores(session: Session) -> Iterator[tuple[str, object]]:
     queue = stores.localqueue(session)
     queue.send("now")
     queue.send("later", delay=3600)
-    yield "only due messages", [each.payload for each in queue.receive(10)]
+    yield "only due messages", [message.payload for message in queue.receive(10)]
 
     kv = stores.localkv(session)
     first = kv.put("leader", b"a", if_not_exists=True)

@@ -254,8 +254,9 @@ def only_mount(mounts: Iterable[Naming], target: str) -> Naming | None:
     if len(mounted) > 1:
         raise InvalidInput(
             "naming",
-            f"expected one prefix, found stores with the prefixes {', '.join(repr(each.prefix) for each in mounted)} in"
-            f" {target}: pass naming=Naming(prefix), or --prefix on the command line, if the command has this option",
+            f"expected one prefix, found stores with the prefixes {', '.join(repr(mount.prefix) for mount in mounted)}"
+            f" in {target}: pass naming=Naming(prefix), or --prefix on the command line,"
+            " if the command has this option",
         )
     return mounted[0] if mounted else None
 

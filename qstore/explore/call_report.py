@@ -85,7 +85,7 @@ class CallReport:
     @property
     def shown(self) -> list[Relation]:
         """The relations that have calls. A chain of one call is left out, because `blocked_by` begins with it."""
-        return [each for each in self.relations if each.total > (each.name == "dead_chain")]
+        return [relation for relation in self.relations if relation.total > (relation.name == "dead_chain")]
 
     def as_record(self) -> dict[str, Any]:
         """Return the report for JSON."""
@@ -94,8 +94,11 @@ class CallReport:
         record["running_step"] = self.running_step and self.running_step.name
         record["running_since"] = self.running_step and self.running_step.since
         record["why_cancelled"] = self.cause and self.cause.by
-        for each in self.relations:
-            record |= {each.name: [call._asdict() for call in each.calls], f"{each.name}_count": each.total}
+        for relation in self.relations:
+            record |= {
+                relation.name: [call._asdict() for call in relation.calls],
+                f"{relation.name}_count": relation.total,
+            }
         return record
 
 
@@ -105,13 +108,16 @@ def report_on(calls: Calls, call: CallStatus, explanation: Explanation | None) -
 
     def relation(name: str, title: str, refs: Sequence[str], total: int = 0, step: str | None = None) -> Relation:
         listed = refs[-MOST_LISTED:]
-        known = {it.ref: it for it in calls.statuses(listed)}
+        known = {status.ref: status for status in calls.statuses(listed)}
         return Relation(name, title, [Related.of(ref, known.get(ref), step) for ref in listed], total or len(refs))
 
     cause = calls.why_cancelled(call.ref) if call.state == "cancelled" else None
     sender = calls.sent_by(call.ref)
-    sent = [Related.of(each.ref, each.status, each.step) for each in calls.sent_calls(call.ref, MOST_SENT)]
-    sent.sort(key=lambda each: _URGENCY.index(each.state))
+    sent = [
+        Related.of(sent_call.ref, sent_call.status, sent_call.step)
+        for sent_call in calls.sent_calls(call.ref, MOST_SENT)
+    ]
+    sent.sort(key=lambda related: _URGENCY.index(related.state))
     steps, recovery = calls.steps_of(call)
     failure = calls.step_failure(call)
     running = calls.running_step(call)

@@ -25,16 +25,20 @@ class UnknownSchedule(InvalidInput):
 
 def in_code(view: View, task: str | None, prefix: str) -> list[dict[str, Any]]:
     """Return the schedules in code that match a search. Their names take the place of keys."""
-    return [it for it in view.browse.schedules() if task in (None, it["task"]) and it["name"].startswith(prefix)]
+    return [
+        schedule
+        for schedule in view.browse.schedules()
+        if task in (None, schedule["task"]) and schedule["name"].startswith(prefix)
+    ]
 
 
 def chosen_localkv(locations: Sequence[StoreLocation], name: str | None) -> StoreLocation:
     """Return the localkv of tasks with this name, or else the only one."""
-    stores = {each.name: each for each in task_localkvs(locations)}
+    stores = {location.name: location for location in task_localkvs(locations)}
     if not stores:
         raise InvalidInput("PLACE", "expected the database of an application with tasks, found no queue of tasks")
     if name is None and len(stores) > 1:
-        prefixes = ", ".join(sorted(str(each.mount.prefix) for each in stores.values()))
+        prefixes = ", ".join(sorted(str(location.mount.prefix) for location in stores.values()))
         raise InvalidInput("--prefix", f"expected one of {prefixes}, which have separate schedules, found none")
     if name is not None and name not in stores:
         raise InvalidInput("store", f"expected one of {', '.join(stores)}, found {short_repr(name)}")
@@ -47,7 +51,7 @@ class Operator:
     def __init__(self, view: View, writable: Sequence[StoreLocation], store: str | None = None) -> None:
         self._view = view
         self._localkv = chosen_localkv(writable, store)
-        self._queues = [each for each in task_queues(writable) if each.mount == self._localkv.mount]
+        self._queues = [location for location in task_queues(writable) if location.mount == self._localkv.mount]
 
     def run(self, task: str | None, key: str) -> str:
         """Send the call of a schedule now, and return its ref."""
@@ -60,7 +64,7 @@ class Operator:
         if name is None:
             expected = "in code, or a key with --task" if task is None else f"of the task {short_repr(task)}"
             raise UnknownSchedule("schedule", f"expected a schedule {expected}, found none for {short_repr(key)}")
-        queue = next((each for each in self._queues if name in (each.name, each.queue)), None)
+        queue = next((location for location in self._queues if name in (location.name, location.queue)), None)
         if queue is None:
             raise InvalidInput("schedule", f"expected its queue {short_repr(name)}, found none. Wait for its next tick")
         return f"{queue.name}:{run_now(queue.engine, queue, key if task is None else ScheduleId(task, key)).id}"
@@ -90,4 +94,7 @@ class Operator:
 
     def _in_code(self, name: str) -> dict[str, Any]:
         schedules = self._view.browse.schedules()
-        return next((it for it in schedules if (it["store"], it["name"]) == (self._localkv.name, name)), {})
+        return next(
+            (schedule for schedule in schedules if (schedule["store"], schedule["name"]) == (self._localkv.name, name)),
+            {},
+        )

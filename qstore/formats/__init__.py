@@ -34,7 +34,7 @@ __all__ = [
 ]
 
 REVISIONS: dict[str, tuple[Revision, ...]] = {
-    each.REVISIONS[0].store: each.REVISIONS for each in (transport, localkv, localqueue, activity)
+    module.REVISIONS[0].store: module.REVISIONS for module in (transport, localkv, localqueue, activity)
 }
 """The revisions of each store, from the first to the last."""
 

@@ -174,6 +174,6 @@ Workers of 0.2.0 name the columns of `attempts` that they write, so they leave t
 Each table but `signals` has `queue` in its primary key: its rows are moved and dropped with their queue.
 """
 
-LATER_TABLES_WITH_QUEUES = tuple(each for each in V1_1.tables if "queue" in each.columns)
+LATER_TABLES_WITH_QUEUES = tuple(table for table in V1_1.tables if "queue" in table.columns)
 
 REVISIONS = (Revision("activity.v1", ACTIVITY), V1_1)

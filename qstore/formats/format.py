@@ -61,7 +61,9 @@ class Schema:
         new table would be created.
         """
         skipped = tuple(f"CREATE TABLE IF NOT EXISTS {{{table}}}" for table in existing)
-        return [names.render(each) for each in (*self.tables, *self.extras) if not each.startswith(skipped)]
+        return [
+            names.render(statement) for statement in (*self.tables, *self.extras) if not statement.startswith(skipped)
+        ]
 
     def drop_extras(
         self, names: Names, kinds: Collection[str] = ("TRIGGER", "INDEX", "TABLE"), *, keep: Collection[str] = ()

@@ -73,7 +73,9 @@ def faults_of(connection: Connection, naming: Naming, store: str) -> Iterator[No
         what = "its format marker is missing, as after its tables were emptied; migrate.upgrade writes it"
         yield Note(naming, store, what, "repair")
     elif (lost := later_tables(lost_revisions(state))) or not state.is_complete:
-        missing = ", ".join(sorted({*state.missing, *state.missing_extras, *(naming.name(store, it) for it in lost)}))
+        missing = ", ".join(
+            sorted({*state.missing, *state.missing_extras, *(naming.name(store, table) for table in lost)})
+        )
         what = f"the tables, indexes or triggers {missing} are missing; migrate.upgrade creates them"
         yield Note(naming, store, what, "repair")
     elif can_read_rows and (differences := count_differences(connection, naming, store)):

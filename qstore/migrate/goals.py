@@ -24,7 +24,7 @@ def upgrade_stores(
     for store in stores:
         state = correct_version_table(connection, naming, store)
         goal = to or (newest(store, state.format) if state.exists else revision_to_create(naming, store, wanted))
-        if all(each.format is not state.format for each in revisions_up_to(goal)):
+        if all(revision.format is not state.format for revision in revisions_up_to(goal)):
             raise InvalidInput(
                 "to",
                 f"the {store} has the later format {state.format.marker}. To return to {goal.id}, call"

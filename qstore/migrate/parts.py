@@ -21,7 +21,7 @@ def parts_of(bind: Bind, naming: Naming | None, stores: Iterable[str] | None, go
     if goal is not None:
         if stores is not None and goal.store not in check_list("stores", stores, goal.store):
             raise InvalidInput("stores", f"expected {goal.store}, to which the revision {goal.id} belongs")
-        of_kind = [each for each, chosen in _mounted(naming).items() if goal.store in chosen and stores is None]
+        of_kind = [part for part, chosen in _mounted(naming).items() if goal.store in chosen and stores is None]
         parts: Parts = dict.fromkeys(of_kind or [naming], (goal.store,))
     elif stores is not None:
         parts = {naming: check_stores(stores)}
@@ -29,13 +29,13 @@ def parts_of(bind: Bind, naming: Naming | None, stores: Iterable[str] | None, go
         return {naming: (_native_store(bind),)}
     else:
         parts = default_parts(naming)
-    return {translated(bind, each): chosen for each, chosen in parts.items()}
+    return {translated(bind, part): chosen for part, chosen in parts.items()}
 
 
 def _mounted(naming: Naming) -> Parts:
     """The stores and named queues that are mounted under a naming."""
     parts: Parts = {naming: stores} if (stores := naming.mounted_stores()) else {}
-    parts.update((each, (store,)) for each, store in naming.mounted_queues())
+    parts.update((part, (store,)) for part, store in naming.mounted_queues())
     return parts
 
 

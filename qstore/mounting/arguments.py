@@ -67,7 +67,9 @@ def check_names(queues: Mapping[str, str], new: list[tuple[Naming, str]]) -> Non
 
 def check_prefixes(naming: Naming, new: list[tuple[Naming, str]], others: Iterable[Naming]) -> None:
     """Refuse a prefix that is taken. `others`: the namings of the other mounts, and of their queues."""
-    ours = {str(each.prefix).lower(): each for each in (naming, *(each for each, _ in new))}
+    ours = {
+        str(new_naming.prefix).lower(): new_naming for new_naming in (naming, *(new_naming for new_naming, _ in new))
+    }
     for other in others:
         if (same := ours.get(str(other.prefix).lower())) is None:
             continue

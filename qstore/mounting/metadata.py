@@ -127,20 +127,26 @@ def add_tables(
     wanted = wanted_stores(naming, stores, queues, ordered_queues)
     mounts: dict[Naming, MountedStores] = metadata.info.setdefault("qstore_mounts", {})
     mounted = mounts.get(naming, MountedStores(naming))
-    new = [(each, store) for each, store in wanted if (store, each.queue) not in mounted._contexts]
+    new = [
+        (store_naming, store) for store_naming, store in wanted if (store, store_naming.queue) not in mounted._contexts
+    ]
     check_names({name: queue.store for name, queue in mounted._queues.items()}, new)
     check_prefixes(
-        naming, new, (each for other in mounts.values() if other is not mounted for each in other._namings())
+        naming, new, (taken for other in mounts.values() if other is not mounted for taken in other._namings())
     )
     check_tables(metadata, new)
-    markers = wanted_formats(naming, formats, {*mounted.stores, *(store for each, store in new if each == naming)})
+    markers = wanted_formats(
+        naming, formats, {*mounted.stores, *(store for store_naming, store in new if store_naming == naming)}
+    )
     if max_payload is not None:
-        _set_max_payload(mounted, metadata, [each for each, store in wanted if store == LOCALQUEUE.name], max_payload)
+        _set_max_payload(
+            mounted, metadata, [store_naming for store_naming, store in wanted if store == LOCALQUEUE.name], max_payload
+        )
     mounts[naming] = mounted
     # The classes of SQLModel are also pydantic models, which cannot be mapped like this.
     parent = base if isinstance(base, type) and not issubclass(base, BaseModel) else None
-    for each, store in new:
-        mounted._add(each, store, metadata, parent)
+    for store_naming, store in new:
+        mounted._add(store_naming, store, metadata, parent)
     for store, marker in markers.items():
         kind = ALL_STORES[store]
         use_format(kind, marker, [getattr(mounted, native.__name__) for native in kind.mapped])

@@ -259,7 +259,7 @@ class MountedStores:
     def _find_context(self, store: str, name: str | None) -> StoreContext:
         """Return the context for the `name` "transport" or "localqueue". For any other name, raise InvalidInput."""
         if name is None:
-            names = [each for kind, each in self._contexts if kind == store and each]
+            names = [queue_name for kind, queue_name in self._contexts if kind == store and queue_name]
             others = f", only {', '.join(self.stores)}" if self.stores else ""
             choice = f", or pass one of these as `name`: {', '.join(names)}" if names else ""
             raise InvalidInput(
@@ -280,8 +280,8 @@ class MountedStores:
         name = naming.queue
         mapped = map_classes(kind, naming, metadata, base)
         if name is None:
-            for native, each in zip(kind.mapped, mapped, strict=True):
-                setattr(self, native.__name__, each)
+            for native, mapped_class in zip(kind.mapped, mapped, strict=True):
+                setattr(self, native.__name__, mapped_class)
         extend_create_all(metadata, naming, store)
         context = self._contexts[store, name] = StoreContext(naming, store, None)
         context.write_to_store = delete(mapped[-1])
@@ -295,7 +295,7 @@ class MountedStores:
             _, dead_letter, message = mapped
             self._queues[name or store] = MountedQueue(name or store, store, naming, message, dead_letter)
         if name is None:
-            self.stores = tuple(each for each in ALL_FORMATS if each in (*self.stores, store))
+            self.stores = tuple(store_name for store_name in ALL_FORMATS if store_name in (*self.stores, store))
         elif kind is TRANSPORT:
             self.ordered_queues += (name,)
         else:

@@ -46,16 +46,16 @@ def stores_in_tables(tables: Collection[str], given: Naming | None) -> list[List
     ]
     lowered = {table.lower() for table in tables}
 
-    def exists(each: ListedStore) -> bool:
-        own = set(STORES[each.store].format.tables) - {"meta"}
-        return any(each.naming.name(each.store, table).lower() in lowered for table in own)
+    def exists(listed: ListedStore) -> bool:
+        own = set(STORES[listed.store].format.tables) - {"meta"}
+        return any(listed.naming.name(listed.store, table).lower() in lowered for table in own)
 
     return _with_names(list(filter(exists, possible)))
 
 
 def _with_names(stores: Sequence[ListedStore]) -> list[ListedStore]:
-    names = unique_names([(each.mount, each.queue, each.store) for each in stores])
-    return [replace(each, name=name) for each, name in zip(stores, names, strict=True)]
+    names = unique_names([(listed_store.mount, listed_store.queue, listed_store.store) for listed_store in stores])
+    return [replace(listed_store, name=name) for listed_store, name in zip(stores, names, strict=True)]
 
 
 def store_of_file(path: str) -> tuple[str, str | None] | None:
@@ -75,7 +75,7 @@ def mounts_of(tables: Collection[str], given: Naming | None = None) -> dict[Nami
     others = set(mounted_prefixes(name for name in tables if not _is_of_a_queue(name)))
     mounts: dict[str, list[str]] = {}
     for prefix in sorted(mounted_prefixes(tables), key=len):
-        parents = [each for each in (*known, *mounts) if re.fullmatch(f"{each}{_NAME}_", prefix)]
+        parents = [candidate for candidate in (*known, *mounts) if re.fullmatch(f"{candidate}{_NAME}_", prefix)]
         if parents and prefix not in others and prefix not in known:
             parent = max(parents, key=len)
             mounts.setdefault(parent, []).append(prefix[len(parent) : -1])
@@ -102,8 +102,8 @@ def unique_names(stores: Sequence[tuple[Naming, str | None, str]]) -> list[str]:
     The name is that of the queue, or else of the kind. If two stores would have the same name, the prefix comes first,
     unless it is the default (`shop_mails`). If that is not enough, the kind comes last (`mails_transport`).
     """
-    choices = [_choices(*each) for each in stores]
-    names = [each[0] for each in choices]
+    choices = [_choices(*store) for store in stores]
+    names = [store_choices[0] for store_choices in choices]
     for longer in list(zip(*choices, strict=True))[1:]:
         counts = Counter(names)
         names = [name if counts[name] == 1 else other for name, other in zip(names, longer, strict=True)]

@@ -16,10 +16,10 @@ def one_of(name: str, *values: str) -> Text:
             @override
             def operate(self, op: operators.OperatorType, *other: Any, **kwargs: Any) -> Any:
                 if op in (operators.eq, operators.ne, operators.in_op, operators.not_in_op):
-                    for each in other[0] if isinstance(other[0], (list, tuple, set)) else other:
-                        if isinstance(each, str) and each not in values:
+                    for operand in other[0] if isinstance(other[0], (list, tuple, set)) else other:
+                        if isinstance(operand, str) and operand not in values:
                             expected = ", ".join(map(repr, values))
-                            raise InvalidInput(name, f"expected one of {expected}, found {short_repr(each)}")
+                            raise InvalidInput(name, f"expected one of {expected}, found {short_repr(operand)}")
                 return super().operate(op, *other, **kwargs)
 
         comparator_factory = Comparator

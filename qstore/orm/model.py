@@ -31,6 +31,6 @@ def unlisted_subclass(
 
     class WithAncestors(metaclass):  # type: ignore[misc]  # the application chooses the metaclass
         def mro(cls) -> list[type]:  # noqa: N805  this is a metaclass
-            return [*(each for each in super().mro() if each not in ancestors), *ancestors]
+            return [*(base for base in super().mro() if base not in ancestors), *ancestors]
 
     return WithAncestors(name, (parent,), dict(attributes))

@@ -19,8 +19,8 @@ def seconds_until_messages(repositories: Sequence[Repository[Any] | AsyncReposit
 
     A time can be too early, but never too late. For async repositories, await the result.
     """
-    queues = [_sync_of(each) for each in repositories]
-    first_dues = [(each._database.context, each._operations.FIRST_DUE) for each in queues]
+    queues = [_sync_of(repository) for repository in repositories]
+    first_dues = [(repository._database.context, repository._operations.FIRST_DUE) for repository in queues]
 
     def read(tx: Transaction) -> list[float]:
         return seconds_until_due(first_dues, lambda sql: tx.rows(_statement(sql))[0])

@@ -63,8 +63,8 @@ class Comparison:
             if type(sent) is not type(arrived):
                 return _other_type(sent, arrived)
             return self._of_fields(
-                (each.name, each.type, getattr(sent, each.name, None), getattr(arrived, each.name, None))
-                for each in fields(sent)
+                (field.name, field.type, getattr(sent, field.name, None), getattr(arrived, field.name, None))
+                for field in fields(sent)
             )
         if equal(sent, arrived) or (self._accepts_text and isinstance(sent, _AS_TEXT) and isinstance(arrived, str)):
             return None
@@ -108,7 +108,7 @@ class Comparison:
         names = list(declared)
         if self._untyped is not None and isinstance(sent, self._untyped):
             self.has_skipped = True
-            inherited = {name: each.annotation for name, each in self._untyped.model_fields.items()}
+            inherited = {name: field.annotation for name, field in self._untyped.model_fields.items()}
             names = [name for name in names if not _is_untyped(declared[name], inherited.get(name))]
         elif loss := self._of_extras(sent.model_extra or {}, arrived.model_extra or {}):
             return loss

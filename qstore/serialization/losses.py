@@ -78,7 +78,7 @@ def find_loss(value: Any, dumped: str) -> Loss | None:
     elif isinstance(value, BaseModel):
         children = value
     elif is_dataclass(value) and not isinstance(value, type):
-        children = ((each.name, getattr(value, each.name, None)) for each in fields(value))
+        children = ((field.name, getattr(value, field.name, None)) for field in fields(value))
     else:
         return _loss_of_leaf(value.value if isinstance(value, Enum) else value, dumped)
     for key, child in children:

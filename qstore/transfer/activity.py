@@ -65,12 +65,14 @@ class QueueActivity:
             tables.remove(SIGNALS)
         if self.queue.naming.native or self.queue.queue is None:  # such a queue has no tasks
             tables.remove(TASK_PAUSES)
-        return [each for each in tables if self.has_revision or not each.is_later]
+        return [table for table in tables if self.has_revision or not table.is_later]
 
     def count(self) -> int:
         """Return the number of the queue's rows in all tables of the activity store."""
         tables = {kind: kind.at(self.store) for kind in self.tables}
-        queries = (select(func.count()).select_from(it).where(self._owns(kind, it)) for kind, it in tables.items())
+        queries = (
+            select(func.count()).select_from(table).where(self._owns(kind, table)) for kind, table in tables.items()
+        )
         with self.store.reading() as connection:
             return sum(connection.execute(query).scalar_one() for query in queries)
 
@@ -90,10 +92,11 @@ class QueueActivity:
         """Yield the rows of a table, in the order of its key. A column that the store lacks is None."""
         stored = kind.at(self.store)
         columns = (
-            stored.c[it] if self.has_revision or it not in kind.added else null().label(it) for it in kind.fields
+            stored.c[field] if self.has_revision or field not in kind.added else null().label(field)
+            for field in kind.fields
         )
         query = select(*columns).where(self._owns(kind, stored))
-        query = query.order_by(*(stored.c[each.name] for each in kind.definition.primary_key))
+        query = query.order_by(*(stored.c[key_column.name] for key_column in kind.definition.primary_key))
         if steps_of(self.store.engine).can_stream_several:  # `activity_lines` merges the rows of several queues
             query = query.execution_options(yield_per=_BATCH)
         with self.store.reading() as connection, connection.execute(query) as rows:
@@ -101,7 +104,7 @@ class QueueActivity:
 
     def forget_calls(self, last_id: int) -> None:
         """Delete the target's rows about calls up to `last_id`, because the source's messages will get these ids."""
-        for kind in (each for each in self.tables if each.is_later and each is not SIGNALS):
+        for kind in (table for table in self.tables if table.is_later and table is not SIGNALS):
             stored = kind.at(self.store)
             with self.store.reading() as connection:
                 connection.execute(stored.delete().where(self._owns(kind, stored), stored.c.message_id <= last_id))
@@ -125,7 +128,10 @@ def activity_to_read(locations: Iterable[StoreLocation], *, with_signals: bool) 
     first = dict[object, str]()
     for name, part in parts.items():
         first.setdefault((part.store.engine, part.store.naming), name)
-    return {name: replace(it, has_signals=with_signals and name in first.values()) for name, it in parts.items()}
+    return {
+        name: replace(store_part, has_signals=with_signals and name in first.values())
+        for name, store_part in parts.items()
+    }
 
 
 def has_signals(location: StoreLocation) -> bool:
@@ -293,6 +299,6 @@ def _delete(part: QueueActivity, kind: ActivityTable, row: Row) -> None:
 def _lock(part: QueueActivity) -> int:
     """Lock out other writers, as the transaction does by itself on SQLite. Returns the highest id of an attempt."""
     if part.store.engine.name == "postgresql":
-        tables = ", ".join(f"{{{each.definition.name}}}" for each in part.tables)
+        tables = ", ".join(f"{{{table.definition.name}}}" for table in part.tables)
         run(part.store, f"LOCK TABLE {tables} IN EXCLUSIVE MODE")
     return int(run(part.store, "SELECT coalesce(max(id), 0) FROM {attempts}").scalar_one())

@@ -43,12 +43,12 @@ class ActivityTable:
     @cached_property
     def added(self) -> dict[str, Column[Any]]:
         """The columns that `activity.v1.1` adds. The lines of earlier releases can lack them."""
-        return {each.name: each for name, each in V1_1.columns if name == self.definition.name}
+        return {field.name: field for name, field in V1_1.columns if name == self.definition.name}
 
     @cached_property
     def fields(self) -> dict[str, Column[Any]]:
         """The columns of a line, by name."""
-        columns = {each.name: each for each in self.definition.columns}
+        columns = {field.name: field for field in self.definition.columns}
         if self.line_name is None:
             columns.pop("queue", None)
         return columns | self.added
@@ -56,11 +56,13 @@ class ActivityTable:
     @cached_property
     def times(self) -> set[str]:
         """The columns with times."""
-        return {name for name, each in self.fields.items() if isinstance(each.type, (DateTime, UtcDateTime))}
+        return {name for name, field in self.fields.items() if isinstance(field.type, (DateTime, UtcDateTime))}
 
     def at(self, store: StoreLocation) -> TableClause:
         """Return the table with its name and schema in one activity store, for statements."""
-        columns = (column(name, UtcDateTime() if name in self.times else it.type) for name, it in self.fields.items())
+        columns = (
+            column(name, UtcDateTime() if name in self.times else field.type) for name, field in self.fields.items()
+        )
         name = store.naming.name(store.store, self.definition.name)
         queue = [column("queue", Text)] if "queue" in self.definition.columns and "queue" not in self.fields else []
         return table(name, *queue, *columns, schema=store.naming.schema)
@@ -97,7 +99,7 @@ def _mapped(mapped: type[DeclarativeBase], *identity: str) -> ActivityTable:
 
 
 def _later(definition: Table) -> ActivityTable:
-    return ActivityTable(definition, tuple(each.name for each in definition.primary_key if each.name != "queue"))
+    return ActivityTable(definition, tuple(field.name for field in definition.primary_key if field.name != "queue"))
 
 
 ATTEMPTS = _mapped(ActivityAttempt, "message_id", "attempt", "started_at", "outcome")
@@ -106,8 +108,8 @@ PAUSES = _mapped(ActivityPause)
 TASK_PAUSES = ActivityTable(PAUSES.definition, ("queue",), line_name="paused_tasks")
 
 ACTIVITY_TABLES = {
-    each.name: each
-    for each in (
+    activity_table.name: activity_table
+    for activity_table in (
         ATTEMPTS,
         _mapped(ActivityTotal, "minute", "kind"),
         PAUSES,

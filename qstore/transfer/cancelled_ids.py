@@ -29,7 +29,9 @@ def blocks_in(source: Source, queue: str) -> dict[str, bytes]:
     """As `blocks_of`, for a queue of an exported file."""
     with source() as (stores, lines):
         content = choose_queue(stores.values(), queue)
-        localkvs = {name for name, it in stores.items() if it.store == LOCALKV.name and it.prefix == content.prefix}
+        localkvs = {
+            name for name, other in stores.items() if other.store == LOCALKV.name and other.prefix == content.prefix
+        }
         if not localkvs:
             return {}
         prefix = block_prefix(content.queue or content.store)

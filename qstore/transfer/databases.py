@@ -102,8 +102,9 @@ def _lock_on_mysql(location: StoreLocation) -> None:
 
 def _check_size(location: StoreLocation, line: Line) -> None:
     """Refuse a row that can exceed `max_allowed_packet`. The server would drop the connection, or hang."""
-    values = (each.encode(errors="replace") if isinstance(each, str) else each for each in line.row.values())
-    needed = 2 * sum(len(each) for each in values if isinstance(each, bytes)) + _SQL_BYTES  # each byte can be escaped
+    values = (value.encode(errors="replace") if isinstance(value, str) else value for value in line.row.values())
+    # Each byte can be escaped.
+    needed = 2 * sum(len(value) for value in values if isinstance(value, bytes)) + _SQL_BYTES
     with location.reading() as connection:
         most = server_of(connection).max_packet
     if needed > most:
@@ -114,7 +115,7 @@ def _check_size(location: StoreLocation, line: Line) -> None:
 def _finish_on_mysql(location: StoreLocation, last_id: int) -> None:
     if last_id and last_id > read_last_id(location):
         # ALTER TABLE … AUTO_INCREMENT would commit. InnoDB also remembers the id of a row that is deleted at once.
-        [messages] = [each for each in tables_of(location.store) if each.name == "messages"]
+        [messages] = [table for table in tables_of(location.store) if table.name == "messages"]
         key, *others = messages.columns
         run(location, f"INSERT INTO {{messages}} ({key}, {', '.join(others)}) VALUES ({last_id}{', 0' * len(others)})")
         run(location, f"DELETE FROM {{messages}} WHERE {key} = {last_id}")

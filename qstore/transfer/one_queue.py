@@ -29,7 +29,7 @@ def has_schedules(queue: StoreLocation) -> bool:
 
 def has_paused_schedules(queue: StoreLocation) -> bool:
     """Whether a schedule in code that sends to a queue is paused."""
-    return any(each.state.is_paused for each in schedules_of_queue(Reader(queue)))
+    return any(schedule.state.is_paused for schedule in schedules_of_queue(Reader(queue)))
 
 
 def filter_by_queue(source: Source, queue: str | None, warn: Callable[[str], None]) -> Source:
@@ -53,7 +53,7 @@ def filter_by_queue(source: Source, queue: str | None, warn: Callable[[str], Non
     def opened() -> Iterator[Contents]:
         with source() as (stores, lines):
             content = choose_queue(stores.values(), queue)
-            store = next(name for name, each in stores.items() if each is content)
+            store = next(name for name, candidate in stores.items() if candidate is content)
             yield {store: content}, own(lines, store, content.queue or content.store)
 
     return opened

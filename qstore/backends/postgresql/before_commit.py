@@ -35,7 +35,7 @@ def _run_pending(connection: Connection) -> None:
     if transaction is None or not (writes := _pending.pop(transaction, None)):
         return
     # This fails if an error has ended the transaction.
-    if not _attempt(connection, lambda it: it.exec_driver_sql("SAVEPOINT qstore_clean_up")):
+    if not _attempt(connection, lambda committing: committing.exec_driver_sql("SAVEPOINT qstore_clean_up")):
         return
     if not all(_attempt(connection, write) for write in writes):
         connection.exec_driver_sql("ROLLBACK TO qstore_clean_up")

@@ -56,7 +56,9 @@ class _Connecting:
 
 def _servers(named: dict[str, Any]) -> list[tuple[Any, Any]]:
     """Return the hosts with their ports. libpq has them in one text, and asyncpg in lists."""
-    hosts, ports = (it.split(",") if isinstance(it, str) else it for it in (named.get("host"), named.get("port")))
+    hosts, ports = (
+        part.split(",") if isinstance(part, str) else part for part in (named.get("host"), named.get("port"))
+    )
     if not isinstance(hosts, (list, tuple)):
         return []
     ports = list(ports) if isinstance(ports, (list, tuple)) else [ports]

@@ -29,7 +29,9 @@ def send_signal(form: Form, view: View, target: Reachable) -> int:
     steps = Calls(call_stores(view.locations)).steps(ref)
     if name is None or digest_of_wait(name, steps) != form.fields.get("digest"):
         raise Outdated(f"The wait of {ref} that the page showed has ended. Nothing was changed. Load the page again.")
-    with writing_to([each for each in task_queues(view.locations) if each.mount == mount], target) as locations:
+    with writing_to(
+        [location for location in task_queues(view.locations) if location.mount == mount], target
+    ) as locations:
         woken = Calls(locations).signal(name, value, None)
     if woken is None:
         raise Outdated("The signal was sent before, and is still kept. Nothing was changed.")

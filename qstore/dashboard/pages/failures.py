@@ -33,7 +33,7 @@ def failures(context: RequestContext) -> str:
         "failures",
         page=page,
         dead_reason=_dead_reason(context, page) if "error" in args else None,
-        errors=[] if is_search else [with_search(context, each) for each in view.browse.errors(queue)],
+        errors=[] if is_search else [with_search(context, error_group) for error_group in view.browse.errors(queue)],
         has_activity=bool(view.activity.sources(queue)),
     )
 

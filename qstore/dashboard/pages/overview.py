@@ -31,9 +31,9 @@ def overview(context: RequestContext) -> str:
         "",
         now=now,
         statuses=statuses,
-        problems=[each for each in concerns if not each.is_hint],
-        hints=[each for each in concerns if each.is_hint],
-        is_busy=any(each.kind == "busy" for each in concerns),
+        problems=[concern for concern in concerns if not concern.is_hint],
+        hints=[concern for concern in concerns if concern.is_hint],
+        is_busy=any(concern.kind == "busy" for concern in concerns),
         is_checked=context.checkup is not None and context.checkup.age < OUTDATED,
     )
 
@@ -67,12 +67,12 @@ def find_concerns(context: RequestContext, statuses: list[Status], now: datetime
             concerns.append(Concern(status.name, "The queue cannot be read:", quote=status.counts.error))
             continue
         facts = _facts(context, status, now)
-        held = _still_true(context, [each for each in earlier if each.queue == status.name], facts)
+        held = _still_true(context, [concern for concern in earlier if concern.queue == status.name], facts)
         minutes = [minute.start for minute in status.hour.minutes if minute.succeeded or minute.failed]
         problems = with_progress(quick_problems(facts) + held, facts, context.view.browse, max(minutes, default=None))
         if display_name(status.location.engine) in locked:
             problems = despite_write_lock(problems)
-        concerns += [_in_words(context, each, status.name) for each in problems]
+        concerns += [_in_words(context, concern, status.name) for concern in problems]
     names = {str(location): location.name for location in context.view.locations}
     for engine in {location.engine for location in context.view.locations}:
         names[display_name(engine)] = os.path.basename(engine.url.database or "database")
@@ -107,7 +107,7 @@ def _facts(context: RequestContext, status: Status, now: datetime) -> Facts:
         succeeded=status.hour.succeeded,
         failed=status.hour.failed,
         errors=status.errors,
-        failing_minutes=[each.start for each in status.hour.minutes if each.failed],
+        failing_minutes=[minute.start for minute in status.hour.minutes if minute.failed],
         has_dead_calls=context.has_calls(status.name),
     )
 

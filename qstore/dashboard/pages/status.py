@@ -31,19 +31,19 @@ class Status:
     @property
     def failed(self) -> int:
         """The number of attempts that failed in the last hour. Workers write their totals later than the errors."""
-        return max(self.hour.failed, sum(each["count"] for each in self.errors))
+        return max(self.hour.failed, sum(error["count"] for error in self.errors))
 
     @property
     def alive(self) -> int:
         """The number of living workers."""
-        return sum(each["is_alive"] for each in self.workers)
+        return sum(worker["is_alive"] for worker in self.workers)
 
 
 def read_statuses(view: View, now: datetime, queue: str | None = None) -> list[Status]:
     """Read the state of all queues, or of one."""
     locations = {location.name: location for location in view.locations}
     recorded = {name for source in view.activity.sources(queue) for name in source.names.values()}
-    pauses = {each["queue"]: each for each in view.activity.pauses(queue=queue)}
+    pauses = {pause["queue"]: pause for pause in view.activity.pauses(queue=queue)}
     workers = view.activity.workers(queue=queue)
     minutes = view.browse.minutes(queue)
     errors = view.browse.errors(queue, most=50)
@@ -53,9 +53,9 @@ def read_statuses(view: View, now: datetime, queue: str | None = None) -> list[S
             counts,
             counts.name in recorded,
             pauses.get(counts.name),
-            [each for each in workers if counts.name in each["queues"]],
+            [worker for worker in workers if counts.name in worker["queues"]],
             last_hour(minutes, counts.name, now),
-            [each for each in errors if each["queue"] == counts.name],
+            [error for error in errors if error["queue"] == counts.name],
         )
         for counts in view.browse.counts(queue)
     ]

@@ -11,9 +11,13 @@ def workers(context: RequestContext) -> str:
     """Show the living workers, and then those that were seen last."""
     view = context.view
     found = view.activity.workers()
-    alive = [each for each in found if each["is_alive"]]
-    ended = sorted((each for each in found if not each["is_alive"]), key=lambda each: each["seen_at"], reverse=True)
-    served = {name for each in alive for name in each["queues"]}
+    alive = [presence for presence in found if presence["is_alive"]]
+    ended = sorted(
+        (presence for presence in found if not presence["is_alive"]),
+        key=lambda presence: presence["seen_at"],
+        reverse=True,
+    )
+    served = {name for presence in alive for name in presence["queues"]}
     once_served = {name for worker in ended for name in worker["queues"]}
 
     def is_used(queue: str) -> bool:

@@ -60,22 +60,23 @@ class Situation:
     @property
     def alive(self) -> list[SeenWorker]:
         """The workers that are alive."""
-        return [each for each in self.workers if each.is_alive]
+        return [worker for worker in self.workers if worker.is_alive]
 
     @property
     def known_kinds(self) -> set[str] | None:
         """The kinds that the living workers handle. None if a worker handles any kind, or if no worker is alive."""
-        if not self.alive or any(each.kinds is None for each in self.alive):
+        if not self.alive or any(worker.kinds is None for worker in self.alive):
             return None
-        return {kind for each in self.alive for kind in each.kinds or ()}
+        return {kind for worker in self.alive for kind in worker.kinds or ()}
 
     def holder(self, id: int, locked_by: str | None = None) -> SeenWorker | None:
         """Return the worker that has a message. Only the transport stores the name, in `locked_by`."""
         if isinstance(locked_by, str):
             return next(
-                (each for each in self.workers if each.worker_id == locked_by.removeprefix(PLACEHOLDER_HOLDER)), None
+                (worker for worker in self.workers if worker.worker_id == locked_by.removeprefix(PLACEHOLDER_HOLDER)),
+                None,
             )
-        return next((each for each in self.workers if id in each.messages), None)
+        return next((worker for worker in self.workers if id in worker.messages), None)
 
     def last_attempt(self, id: int, *, succeeded: bool = False) -> LastAttempt | None:
         """Return the last failure of a message, or its success."""
@@ -119,16 +120,16 @@ def read_situation(reader: Reader) -> Situation | None:
     [source] = sources
     workers = [
         SeenWorker(
-            each["worker_id"],
-            each["kinds"],
-            [message["id"] for message in each["messages"]],
-            epoch(each["stopped_at"] or each["seen_at"]),
-            each["is_alive"],
+            presence["worker_id"],
+            presence["kinds"],
+            [message["id"] for message in presence["messages"]],
+            epoch(presence["stopped_at"] or presence["seen_at"]),
+            presence["is_alive"],
         )
-        for each in sorted(workers_of(source), key=lambda worker: worker["seen_at"], reverse=True)
+        for presence in sorted(workers_of(source), key=lambda worker: worker["seen_at"], reverse=True)
     ]
     of_queue, paused_tasks = pauses_of(source)
-    pauses = (Pause(each["reason"], epoch(each["paused_at"])) for each in of_queue)
+    pauses = (Pause(pause["reason"], epoch(pause["paused_at"])) for pause in of_queue)
     return Situation(
         source, reader.location.name, source.time(0).timestamp(), next(pauses, None), workers, paused_tasks
     )

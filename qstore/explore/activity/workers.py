@@ -29,9 +29,9 @@ def workers_of(source: Source) -> Iterator[Record]:
         if not (names := source.names_among(worker["queues"])):
             continue
         messages = [
-            {**each, "queue": names[each["queue"]], "started_at": utc(each["started_at"])}
-            for each in worker["messages"] or ()
-            if each["queue"] in names
+            {**message, "queue": names[message["queue"]], "started_at": utc(message["started_at"])}
+            for message in worker["messages"] or ()
+            if message["queue"] in names
         ]
         yield worker | {"queues": list(dict.fromkeys(names.values())), "messages": messages}
 

@@ -30,7 +30,12 @@ _UNITS = (("GiB", 1024**3), ("MiB", 1024**2), ("KiB", 1024), ("bytes", 1))
 def depth(summaries: Sequence[Summary], ax: Axes | None) -> Axes:
     """Draw a bar for each store with its number of rows, split by state."""
     ax = _axes(ax, 2 * len(summaries))
-    _stacked(ax, [each.name for each in summaries], [each.states for each in summaries], height=0.45)
+    _stacked(
+        ax,
+        [queue_summary.name for queue_summary in summaries],
+        [queue_summary.states for queue_summary in summaries],
+        height=0.45,
+    )
     for position, summary in enumerate(summaries):
         ax.annotate(_bar_label(summary), (0, position - 0.28), va="bottom")
     ax.set_ylim(len(summaries) - 0.6, -0.7)
@@ -103,7 +108,7 @@ def age(kind: str, names: Sequence[str], counted: Sequence[Sequence[Any]], ax: A
             unknown += count
         else:
             counts[position][state] = counts[position].get(state, 0) + count
-    filled = [position for position, each in enumerate(counts) if each]
+    filled = [position for position, by_state in enumerate(counts) if by_state]
     shown = slice(filled[0], filled[-1] + 1) if filled else slice(0)
     ax = _axes(ax, len(bars[shown]))
     totals = [f"{sum(states.values()):,}" for states in counts[shown]]
@@ -158,9 +163,9 @@ def _stacked(
     """Draw horizontal stacked bars and a legend of the states. `labels`: a text for the end of each bar."""
     positions = range(len(names))
     ends = [0] * len(names)
-    present = [state for state in COLOURS if any(each.get(state) for each in counts)]
+    present = [state for state in COLOURS if any(by_state.get(state) for by_state in counts)]
     for state in present:
-        lengths = [each.get(state, 0) for each in counts]
+        lengths = [by_state.get(state, 0) for by_state in counts]
         ax.barh(positions, lengths, height, left=ends, color=COLOURS[state], label=state)
         ends = [end + length for end, length in zip(ends, lengths, strict=True)]
     for position, label in enumerate(labels):

@@ -94,7 +94,9 @@ def _wal_reset_bug(connection: Connection) -> Iterator[str]:
 
 def _has_wal_reset_bug() -> bool:
     version = sqlite3.sqlite_version_info
-    return version < CORRECTED[-1] and not any(version[:2] == each[:2] and version >= each for each in CORRECTED)
+    return version < CORRECTED[-1] and not any(
+        version[:2] == corrected[:2] and version >= corrected for corrected in CORRECTED
+    )
 
 
 def _journal_mode(connection: Connection) -> str:
@@ -277,8 +279,13 @@ def _deferred_begin(engine: Engine) -> Iterator[str]:
         with connection.begin():
             pass
         driver.set_trace_callback(None)
-    words = [each.upper().split() for each in begun]
-    if any(each[0] == "BEGIN" and each[1:2] != ["IMMEDIATE"] and each[1:2] != ["EXCLUSIVE"] for each in words):
+    words = [statement.upper().split() for statement in begun]
+    if any(
+        statement_words[0] == "BEGIN"
+        and statement_words[1:2] != ["IMMEDIATE"]
+        and statement_words[1:2] != ["EXCLUSIVE"]
+        for statement_words in words
+    ):
         yield (
             "the engine begins deferred transactions (BEGIN): if another connection writes after such a transaction has"
             " read, the transaction can no longer write; take the write lock first, with qstore.write_session or BEGIN"

@@ -71,7 +71,7 @@ class ExplainMethods(ABC):
             print(view.explain(ref=sent.ref))
             ```
         """
-        asked = [each for each in (group_id, ref, seq, id, key) if each is not None]
+        asked = [value for value in (group_id, ref, seq, id, key) if value is not None]
         if len(asked) != 1:
             raise InvalidInput(
                 "group_id",
@@ -81,7 +81,7 @@ class ExplainMethods(ABC):
             queue, id = check_ref(ref, queue)
         if group_id is not None:
             return self._explain_group_or_call(group_id, queue, min_priority, capped=capped)
-        if id is not None and {each.location.store for each in self._choose(None, queue)} & set(QUEUES) == {
+        if id is not None and {reader.location.store for reader in self._choose(None, queue)} & set(QUEUES) == {
             TRANSPORT.name
         }:
             seq = id
@@ -91,23 +91,27 @@ class ExplainMethods(ABC):
             return _explain(
                 self.locations,
                 readers,
-                lambda it, terms: explain_message(it, terms, seq, min_priority, capped=capped),
+                lambda reader, terms: explain_message(reader, terms, seq, min_priority, capped=capped),
                 seq,
             )
         if id is not None:
             readers = self._choose(LOCALQUEUE.name, queue)
             id = check_id("id", id)
-            return _explain(self.locations, readers, lambda it, terms: explain_queued(it, terms, id), id)
-        return _explain(self.locations, self._choose(LOCALKV.name, queue), lambda it, _: explain_key(it, key or ""))
+            return _explain(self.locations, readers, lambda reader, terms: explain_queued(reader, terms, id), id)
+        return _explain(
+            self.locations, self._choose(LOCALKV.name, queue), lambda reader, _: explain_key(reader, key or "")
+        )
 
     def _explain_group_or_call(self, name: str, queue: str | None, min_priority: int, *, capped: bool) -> Explanation:
         named = parse_ref(name) if isinstance(name, str) else None
         is_ref = named is not None and named[0] in self.queues and queue in (None, named[0])
-        if is_ref and all(each.location.store != TRANSPORT.name for each in self._choose(None, queue)):
+        if is_ref and all(reader.location.store != TRANSPORT.name for reader in self._choose(None, queue)):
             return self.explain(ref=name, min_priority=min_priority, capped=capped)
         readers = self._choose(TRANSPORT.name, queue)
         group = _explain(
-            self.locations, readers, lambda it, terms: explain_group(it, terms, name, min_priority, capped=capped)
+            self.locations,
+            readers,
+            lambda reader, terms: explain_group(reader, terms, name, min_priority, capped=capped),
         )
         if not is_ref or group.state != "absent":
             return group

@@ -87,8 +87,8 @@ def of_records(columns: Sequence[Column], found: Sequence[dict[str, Any]], libra
 
 def _with_versions(readers: Sequence[Reader]) -> Sequence[Reader]:
     """Give the rows of all readers the column `version` if one of their localkvs has versions."""
-    has_versions = any(each.has_versions() for each in readers)
-    return [replace(each, shows_versions=has_versions) for each in readers]
+    has_versions = any(reader.has_versions() for reader in readers)
+    return [replace(reader, shows_versions=has_versions) for reader in readers]
 
 
 def _columns(kind: str, readers: Sequence[Reader], payload: Payload | None) -> list[Column]:
@@ -99,7 +99,7 @@ def _columns(kind: str, readers: Sequence[Reader], payload: Payload | None) -> l
 
 def _named(rows: Rows, reader: Reader, readers: Sequence[Reader]) -> Rows:
     """Prepend the name of the reader's store to each row, if the data frame has a column for that name."""
-    has_column = name_column([each.location for each in readers])
+    has_column = name_column([store_reader.location for store_reader in readers])
     return [(reader.location.name, *row) for row in rows] if has_column else rows
 
 

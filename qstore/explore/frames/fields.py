@@ -42,7 +42,7 @@ def expanded(columns: Sequence[Column], rows: Rows) -> tuple[list[Column], list[
                 all_values[index] = numbers
                 continue
             found = _columns(column.name, values[index])
-            all_columns += [Column(name, _kind_of(each)) for name, each in found.items()]
+            all_columns += [Column(name, _kind_of(field_values)) for name, field_values in found.items()]
             all_values += found.values()
     return all_columns, all_values
 

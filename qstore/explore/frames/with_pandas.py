@@ -13,7 +13,9 @@ NOT_A_TIME = np.iinfo(np.int64).min
 
 def frame(columns: Sequence[Column], values: Sequence[Sequence[Any]]) -> pd.DataFrame:
     """Create a data frame. Integers and texts are nullable, and times are in UTC."""
-    series = {column.name: _series(column.kind, each) for column, each in zip(columns, values, strict=True)}
+    series = {
+        column.name: _series(column.kind, column_values) for column, column_values in zip(columns, values, strict=True)
+    }
     return pd.DataFrame(series)
 
 

@@ -25,7 +25,7 @@ TYPES: dict[Kind, Any] = {
 
 def frame(columns: Sequence[Column], values: Sequence[Sequence[Any]]) -> pl.DataFrame:
     """Create a data frame."""
-    return pl.DataFrame([_series(column, each) for column, each in zip(columns, values, strict=True)])
+    return pl.DataFrame([_series(column, column_values) for column, column_values in zip(columns, values, strict=True)])
 
 
 def joined(frames: Sequence[pl.DataFrame]) -> pl.DataFrame:

@@ -44,7 +44,7 @@ def transposed(columns: Sequence[Column], rows: Rows) -> list[Sequence[Any]]:
     values = _decoded(columns, rows)
     for index, column in enumerate(columns):
         if column.kind == "integer" and not set(map(type, values[index])) <= {int, NoneType}:
-            values[index] = [each if type(each) is int else None for each in values[index]]
+            values[index] = [value if type(value) is int else None for value in values[index]]
     return values
 
 

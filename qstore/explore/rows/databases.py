@@ -55,7 +55,7 @@ def _columns_in_file(connection: Connection, location: StoreLocation, table: str
         found = inspect(connection).get_columns(location.naming.name(location.store, table), location.naming.schema)
     except NoSuchTableError:
         return set()
-    return {each["name"] for each in found}
+    return {column["name"] for column in found}
 
 
 def _portions_of_file(connection: Connection, sql: str, binds: Mapping[str, object]) -> Iterator[Rows]:

@@ -65,7 +65,7 @@ def _matching_values(
 
 def table(localkvs: Sequence[Reader], task: str | None, prefix: str) -> tuple[Sequence[Column], list[dict[str, Any]]]:
     """Return the columns and the rows of a data frame."""
-    rows = [{"store": each.location.name} | row for each in localkvs for row in matching(each, task, prefix)]
+    rows = [{"store": localkv.location.name} | row for localkv in localkvs for row in matching(localkv, task, prefix)]
     return (Column("store", "word"), *COLUMNS) if len(localkvs) > 1 else COLUMNS, rows
 
 
@@ -150,7 +150,7 @@ def _described(id: ScheduleId, value: bytes) -> dict[str, Any]:
     record = _record(id, value)
     if record is None:
         known = {"task": id.task, "key": id.key, "is_paused": False, "has_skipped": False}
-        return {each.name: None for each in COLUMNS} | known
+        return {column.name: None for column in COLUMNS} | known
     status = record.status(id)
-    row = {each.name: getattr(status, each.name) for each in COLUMNS}
+    row = {column.name: getattr(status, column.name) for column in COLUMNS}
     return row | {"last_call": record.last_run or record.last_call, "has_skipped": record.has_skipped}

@@ -47,11 +47,11 @@ def similar_groups(rows: Iterable[Counted], field: str, *apart: str) -> list[lis
 
 def joined(group: Sequence[Counted], field: str) -> Counted:
     """Merge a group into one row. `field` keeps the most frequent error, and `pattern` is the text that all share."""
-    row = max(group, key=lambda each: each["count"]) | {"count": sum(each["count"] for each in group)}
+    row = max(group, key=lambda member: member["count"]) | {"count": sum(member["count"] for member in group)}
     for name, extreme in (("first", min), ("last", max)):
         if name in row:
-            row[name] = extreme((each[name] for each in group if each[name] is not None), default=None)
-    return row | {"pattern": _pattern([each[field] or "" for each in group])}
+            row[name] = extreme((member[name] for member in group if member[name] is not None), default=None)
+    return row | {"pattern": _pattern([member[field] or "" for member in group])}
 
 
 def _pattern(errors: Sequence[str]) -> str:

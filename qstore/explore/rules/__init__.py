@@ -36,13 +36,15 @@ READING: tuple[Callable[[Inquiry], Iterator[Problem]], ...] = (
 def quick_problems(facts: Facts) -> list[Problem]:
     """Apply the rules that need only the counts of a queue, and its activity."""
     found = (problem for rule in QUICK for problem in rule(facts))
-    return [replace(each, queue=facts.location.name, holds=_never) for each in found]
+    return [replace(found_problem, queue=facts.location.name, holds=_never) for found_problem in found]
 
 
 def all_problems(inquiry: Inquiry) -> list[Problem]:
     """Apply all rules to a queue."""
     found = (problem for rule in READING for problem in rule(inquiry))
-    return quick_problems(inquiry.facts) + [replace(each, queue=inquiry.facts.location.name) for each in found]
+    return quick_problems(inquiry.facts) + [
+        replace(found_problem, queue=inquiry.facts.location.name) for found_problem in found
+    ]
 
 
 def despite_write_lock(problems: Iterable[Problem]) -> list[Problem]:

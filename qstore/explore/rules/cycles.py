@@ -23,7 +23,7 @@ def waiting_for_each_other(inquiry: Inquiry) -> Iterator[Problem]:
     graph.follow(graph.with_dependencies())
     for cycle in islice(graph.cycles(), MOST_NAMED):
         if cycle[0].queue == stored_name(reader.location):
-            refs = [graph.ref(each) for each in cycle]
+            refs = [graph.ref(call) for call in cycle]
             yield Problem(
                 "cycle",
                 f"the {describe_cycle(refs)}",

@@ -23,7 +23,7 @@ def long_waits(inquiry: Inquiry) -> Iterator[Problem]:
         return
     for name, keys in by_limit(records).items():
         if (since := keys[0]["waiting_since"]) and facts.since(since) >= LONG:
-            count = sum(each["waiting"] for each in keys)
+            count = sum(key["waiting"] for key in keys)
             first = keys[0]["first_call"]
             yield Problem(
                 "limit",

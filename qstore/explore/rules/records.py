@@ -37,12 +37,12 @@ class Facts:
     @property
     def alive(self) -> list[dict[str, Any]]:
         """The workers that are alive."""
-        return [each for each in self.workers if each["is_alive"]]
+        return [worker for worker in self.workers if worker["is_alive"]]
 
     @property
     def last_worker(self) -> dict[str, Any] | None:
         """The worker that was seen last."""
-        return max(self.workers, key=lambda each: each["seen_at"], default=None)
+        return max(self.workers, key=lambda worker: worker["seen_at"], default=None)
 
     def since(self, time: datetime) -> float:
         """Return the seconds from a time until now."""

@@ -208,7 +208,9 @@ def give_back_many(tx: Transaction, messages: Sequence[ReceivedMessage]) -> list
 
 def postpone_many(tx: Transaction, delays: Sequence[tuple[ReceivedMessage, int]]) -> None:
     """Undo receives that this transaction has made, and delay each message by its own delay, which is above 0."""
-    tx.change(statements.POSTPONE_MANY, ids=[it.id for it, _ in delays], delays=[delay for _, delay in delays])
+    tx.change(
+        statements.POSTPONE_MANY, ids=[message.id for message, _ in delays], delays=[delay for _, delay in delays]
+    )
 
 
 def peek(tx: Transaction, ids: Ranges, limit: int) -> list[QueuedMessage]:

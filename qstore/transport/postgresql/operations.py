@@ -79,7 +79,7 @@ def publish_many(tx: Transaction, messages: Sequence[tuple[str, str, int]]) -> l
     if not messages:
         return []
     groups = _groups([(group_id, priority) for group_id, _, priority in messages])
-    binds = {"message_groups": [each[0] for each in messages], "events": [each[1] for each in messages]}
+    binds = {"message_groups": [message[0] for message in messages], "events": [message[1] for message in messages]}
     seqs = _publish(tx, statements.PUBLISH_MANY, groups | binds, groups)
     own_messages.remember(tx, zip(seqs, binds["message_groups"], strict=True))
     return seqs
