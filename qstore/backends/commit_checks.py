@@ -7,7 +7,7 @@ from sqlalchemy import Executable, column, text
 
 from qstore.backends.database.error_kinds import noting_store_errors
 from qstore.backends.timeouts import READ_SETTINGS, TransactionSettings
-from qstore.backends.tracking import Writes
+from qstore.backends.tracking import TransactionWrites
 
 
 class Examined(NamedTuple):
@@ -17,7 +17,7 @@ class Examined(NamedTuple):
     settings: TransactionSettings | None
 
 
-def examine(writes: Writes) -> Examined:
+def examine(writes: TransactionWrites) -> Examined:
     """Return the state of the transaction that `writes` tracks. This takes one statement on PostgreSQL, or none."""
     connection = writes.connection
     if connection.dialect.name != "postgresql":

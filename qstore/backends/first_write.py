@@ -5,7 +5,7 @@ from collections.abc import Callable
 from sqlalchemy import Connection
 
 from qstore.backends.sqlite.host_transaction import before_locking, is_in_transaction, may_have_write_lock
-from qstore.backends.tracking import Writes
+from qstore.backends.tracking import TransactionWrites
 
 
 class FirstWrite:
@@ -19,7 +19,7 @@ class FirstWrite:
     def __init__(self, connection: Connection, take_lock: Callable[[], None]) -> None:
         self._connection = connection
         self._take_lock = take_lock
-        self._writes = Writes(connection)
+        self._writes = TransactionWrites(connection)
         if may_have_write_lock(connection):  # the application begins with BEGIN IMMEDIATE
             take_lock()
             return

@@ -17,11 +17,11 @@ from sqlalchemy.orm import Session, SessionTransaction
 from qstore.backends.binds import write_for
 from qstore.backends.session_writes import (
     KEY,
+    DeferredWrite,
     Send,
-    SessionWrites,
-    Write,
+    SessionWriteLogs,
     innermost_transaction,
-    writes_of,
+    write_logs_of,
 )
 from qstore.backends.writes import needs_commit
 from qstore.backends.zope import current_transaction, transaction_manager
@@ -49,7 +49,7 @@ def expect_commit(session: Session, naming: Naming, task: str) -> None:
     """Warn later if the session, which has just written a call of this task, is closed without a commit."""
     if task in _warned_tasks or isinstance(session.bind, Connection):  # the connection's owner can still commit
         return
-    writes = writes_of(session)
+    writes = write_logs_of(session)
     send = Send(task, innermost_transaction(session), sys.exception())
     if writes.is_held or send in writes.unexplained[-1:]:
         return
@@ -103,16 +103,16 @@ def _explain_by_response(session: Session, response: Any) -> Any:
     return response
 
 
-def _explain_by_exception(writes: SessionWrites) -> None:
+def _explain_by_exception(writes: SessionWriteLogs) -> None:
     """While an exception is handled, warn only of the writes that the code which handles it has added."""
     if (error := sys.exception()) is not None:
         writes.unexplained = [write for write in writes.unexplained if write.handled is error]
 
 
-def warn_of_dropped(writes: SessionWrites) -> None:
+def warn_of_dropped(writes: SessionWriteLogs) -> None:
     """Log the unexplained writes of a transaction that has ended without a commit."""
     _explain_by_exception(writes)
-    deferred = [write for write in writes.unexplained if isinstance(write, Write) and write.written_in is None]
+    deferred = [write for write in writes.unexplained if isinstance(write, DeferredWrite) and write.written_in is None]
     for warning in dict.fromkeys(write.warning for write in deferred):
         names = dict.fromkeys(str(write.value) for write in deferred if write.warning == warning)
         keep_enabled(_log)

@@ -2,7 +2,7 @@
 
 | question | who asks | how it differs |
 |---|---|---|
-| `Writes.exist` | a commit | The database answers, so functions count, and on PostgreSQL row locks. |
+| `TransactionWrites.exist` | a commit | The database answers, so functions count, and on PostgreSQL row locks. |
 | `Baseline.has_later_writes` | kept locks | It needs no statement, and errs towards yes: nothing is taken back. |
 | `Baseline.has_later_changes` | `close()`, `around` | It counts only what a rollback would drop. |
 | `Tracker.has_only_read` | the ack | It is for a lost connection, whose database cannot answer. |
@@ -212,7 +212,7 @@ def forgetter_of(connection: Connection) -> Callable[[], None]:
     return partial(tracker.forget_changes, connection, tracker.changes(connection))
 
 
-class Writes:
+class TransactionWrites:
     """Whether a transaction has written. Create the object when the transaction begins.
 
     With `since_start`, it counts from the creation of the connection's tracker instead.
@@ -240,7 +240,7 @@ class Writes:
         return has_written and (connection.dialect.name != "sqlite" or is_in_transaction(connection))
 
 
-class SavepointWrites(Writes):
+class SavepointWrites(TransactionWrites):
     """The same for a savepoint that stands for a transaction. Create the object just before the savepoint."""
 
     def __init__(self, connection: Connection) -> None:
@@ -279,7 +279,7 @@ class Baseline:
 
 def _confirms_write(connection: Connection) -> bool:
     """Whether the database agrees that an open transaction has written. Only PostgreSQL and SQLite can object."""
-    writes = Writes(connection)
+    writes = TransactionWrites(connection)
     writes.assume()
     return writes.exist()
 

@@ -11,12 +11,12 @@ from sqlalchemy import Connection, Transaction, event
 from qstore.backends.database.error_kinds import ERRORS
 from qstore.backends.postgresql.engine import commits_each_statement
 
-Write = Callable[[Connection], object]
+CleanUp = Callable[[Connection], object]
 
-_pending: WeakKeyDictionary[Transaction, list[Write]] = WeakKeyDictionary()
+_pending: WeakKeyDictionary[Transaction, list[CleanUp]] = WeakKeyDictionary()
 
 
-def run_before_commit(connection: Connection, write: Write) -> None:
+def run_before_commit(connection: Connection, write: CleanUp) -> None:
     """Run `write` when the caller commits, or now with AUTOCOMMIT. `write` must hold no reference to the connection."""
     if commits_each_statement(connection):
         _attempt(connection, write)
@@ -41,7 +41,7 @@ def _run_pending(connection: Connection) -> None:
         connection.exec_driver_sql("ROLLBACK TO qstore_clean_up")
 
 
-def _attempt(connection: Connection, write: Write) -> bool:
+def _attempt(connection: Connection, write: CleanUp) -> bool:
     """Run a write, and return whether it has succeeded. Its error is raised only if the connection was lost."""
     try:
         write(connection)

@@ -7,7 +7,7 @@ from typing import Any
 from sqlalchemy.orm import Session
 
 from qstore.backends.binds import resolve
-from qstore.tasks.changes.notes import Flush, Write, net_changes
+from qstore.tasks.changes.notes import Flush, RowChange, net_changes
 from qstore.tasks.changes.watch import Arguments, Key, Watch
 from qstore.tasks.running.call import current_call
 from qstore.tasks.sending.message import OutgoingMessage
@@ -34,7 +34,7 @@ def messages_for(session: Session, flushes: list[Flush]) -> list[list[OutgoingMe
     return [*deletions[:last], at_last_deletion, *others[last + 1 :]]
 
 
-def _read_written(session: Session, watch: Watch, written: dict[Key, Write]) -> Iterator[tuple[int, Arguments]]:
+def _read_written(session: Session, watch: Watch, written: dict[Key, RowChange]) -> Iterator[tuple[int, Arguments]]:
     """Read created and changed rows. For each row that sends a call, yield the index of its flush and the arguments."""
     if not written:
         return

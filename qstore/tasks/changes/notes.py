@@ -39,7 +39,7 @@ class Update:
     """Whether `after_update` has run. What expires later, as by a listener, is no change."""
 
 
-class Write(NamedTuple):
+class RowChange(NamedTuple):
     """That a row was created or changed, and the index of the flush with its insertion or its last change."""
 
     flush_index: int
@@ -51,7 +51,7 @@ class _NetChanges(NamedTuple):
 
     deleted: list[tuple[int, Arguments]]
     """For each deleted row, the index of its flush and the arguments of its call."""
-    written: dict[Key, Write]
+    written: dict[Key, RowChange]
 
 
 @dataclass(slots=True)
@@ -101,7 +101,7 @@ def net_changes(watch: Watch, flushes: list[Flush]) -> _NetChanges:
     A row that was created and then changed counts as created. One that was created and then deleted has no event.
     """
     deleted = list[tuple[int, Arguments]]()
-    written = dict[Key, Write]()
+    written = dict[Key, RowChange]()
     for index, flush in enumerate(flushes):
         for kind, given, detail in flush.notes.get(watch, ()):
             key = watch.stored_key(given)
@@ -115,7 +115,7 @@ def net_changes(watch: Watch, flushes: list[Flush]) -> _NetChanges:
                 if former in written:
                     written[key] = written.pop(former)
             elif not is_new:
-                written[key] = Write(index, kind)
+                written[key] = RowChange(index, kind)
     if not watch.created:
         written = {key: row for key, row in written.items() if row.event == "changed"}
     return _NetChanges(deleted, written)

@@ -9,7 +9,7 @@ from typing import Any
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from qstore.backends.tracking import Baseline, Writes
+from qstore.backends.tracking import Baseline, TransactionWrites
 from qstore.compat.sqlalchemy.events import listeners_of
 from qstore.worker.sessions.base import has_unwritten_changes, sync_session
 
@@ -47,7 +47,7 @@ def has_changes(session: Any) -> bool:
     return has_unwritten_changes(sync_session(session)) or any(changes.exist() for changes in session.info[CHANGES])
 
 
-def writes_of(second: Session) -> dict[Connection, Writes]:
+def writes_by_connection(second: Session) -> dict[Connection, TransactionWrites]:
     """Return the connections of a second session's current transaction, each with what it has written."""
     return {changes.connection: changes.writes for changes in second.info.get(CHANGES, ()) if changes.is_open}
 
@@ -90,7 +90,7 @@ class _Changes:
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
-        self.writes = Writes(connection)
+        self.writes = TransactionWrites(connection)
         self._transaction = connection.get_transaction()
         self._start = Baseline([connection])
 

@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 from qstore.backends.backend import backend_of
 from qstore.worker.sessions.base import sync_session
 from qstore.worker.sessions.scoped import OWNER, Scopes
-from qstore.worker.sessions.scoped_changes import has_changes, writes_of
+from qstore.worker.sessions.scoped_changes import has_changes, writes_by_connection
 
 
 def second_session(main: Session) -> Session | None:
@@ -35,7 +35,7 @@ def prepare_second_sessions(main: Session, prepare: Callable[[Connection], None]
         scopes.prepare = prepare
     second = second_session(main)
     if second is not None:
-        for connection in writes_of(second):
+        for connection in writes_by_connection(second):
             prepare(connection)
 
 
@@ -44,7 +44,7 @@ def second_session_with_snapshot(main: Session) -> Session | None:
     second = second_session(main)
     if second is None:
         return None
-    has_snapshot = any(_has_snapshot(connection) for connection in writes_of(second))
+    has_snapshot = any(_has_snapshot(connection) for connection in writes_by_connection(second))
     if has_snapshot and not has_changes(second):
         return second
     return None
