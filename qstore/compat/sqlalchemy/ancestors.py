@@ -147,11 +147,6 @@ def selected_into(insert: Any) -> list[ColumnElement[Any]]:
     return [insert.table.c[name] for name in insert._select_names]
 
 
-def variants_of(given: TypeEngine[Any]) -> list[TypeEngine[Any]]:
-    """Return the types that `with_variant` has added to a type."""
-    return list(given._variant_mapping.values())
-
-
 class WithOwnColumns(ColumnElement[Any]):
     """An expression that chooses the class of the column that stands for it in a subquery."""
 

@@ -9,8 +9,8 @@ from sqlalchemy.sql import operators
 from sqlalchemy.sql.elements import ExpressionClauseList
 from sqlalchemy.types import NullType, TypeEngine
 
-from qstore.compat.sqlalchemy.ancestors import WithOwnColumns, own_order, unwrapped, variants_of
-from qstore.compat.sqlalchemy.elements import Inline
+from qstore.compat.sqlalchemy.ancestors import WithOwnColumns, own_order, unwrapped
+from qstore.compat.sqlalchemy.elements import Inline, variants_of
 from qstore.orm.functions import Sql
 from qstore.orm.values.parameters import Argument
 from qstore.orm.values.refusals import refuse_type
@@ -177,7 +177,7 @@ def as_json(expression: Sql) -> Sql:
 
 def form_of_type(given: TypeEngine[Any]) -> Form | None:
     """Return the form that a field needs beside a type. None if the type is unknown."""
-    if any(isinstance(variant, sa.JSON) for variant in variants_of(given)):
+    if any(isinstance(variant, sa.JSON) for variant in variants_of(given).values()):
         return Form.JSON
     match given:
         case ValueType():
