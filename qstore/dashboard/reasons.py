@@ -76,14 +76,23 @@ def with_similar(
             if not parts:  # no link could lead to them
                 rows += group
                 continue
-            own = next((part for part in parts if sum(part in text for text in reasons) == len(group)), None)
-            row |= {"part": own or parts[0], "is_mixed": own is None}
-            if own and searches:
+            exclusive = _exclusive_part(parts, reasons, len(group))
+            row |= {"part": exclusive or parts[0], "is_mixed": exclusive is None}
+            if exclusive and searches:
                 searches -= 1
-                reason = search_text(own, show_payloads=show_payloads)
+                reason = search_text(exclusive, show_payloads=show_payloads)
                 row["count"] = browse.dead_matches(queue, **filters, reason=reason).count
         rows.append(row)
     return sorted(rows, key=lambda listed: -listed["count"])[:MOST_GROUPS]
+
+
+def _exclusive_part(parts: Sequence[str], all_reasons: Sequence[str], group_size: int) -> str | None:
+    """Return the first of a group's shared parts that no reason outside the group contains, or None."""
+    for part in parts:
+        containing = [reason for reason in all_reasons if part in reason]
+        if len(containing) == group_size:
+            return part
+    return None
 
 
 def merged(group: Sequence[dict[str, Any]]) -> dict[str, Any]:
