@@ -12,6 +12,9 @@ from qstore.stores import QUEUES, STORES
 
 _NAME = QUEUE_NAME.pattern
 
+_CHOICES_PER_STORE = 4
+"""How many names `_choices` returns."""
+
 _FILE = re.compile(rf"(?:(?P<queue>{_NAME})\.(?={'|'.join(QUEUES)}))?(?P<store>{'|'.join(STORES)})\.sqlite")
 
 
@@ -102,15 +105,17 @@ def unique_names(stores: Sequence[tuple[Naming, str | None, str]]) -> list[str]:
     The name is that of the queue, or else of the kind. If two stores would have the same name, the prefix comes first,
     unless it is the default (`shop_mails`). If that is not enough, the kind comes last (`mails_transport`).
     """
-    choices = [_choices(*store) for store in stores]
-    names = [store_choices[0] for store_choices in choices]
-    for longer in list(zip(*choices, strict=True))[1:]:
+    choices_by_store = [_choices(*store) for store in stores]
+    names = [choices[0] for choices in choices_by_store]
+    for rank in range(1, _CHOICES_PER_STORE):
+        longer_names = [choices[rank] for choices in choices_by_store]
         counts = Counter(names)
-        names = [name if counts[name] == 1 else other for name, other in zip(names, longer, strict=True)]
+        names = [name if counts[name] == 1 else longer for name, longer in zip(names, longer_names, strict=True)]
     return names
 
 
-def _choices(mount: Naming, queue: str | None, store: str) -> tuple[str, ...]:
+def _choices(mount: Naming, queue: str | None, store: str) -> tuple[str, str, str, str]:
+    """Return the names that a store can have, in order of preference."""
     prefix = "" if mount.prefix in (None, SERVER.prefix) else mount.prefix
     with_store = store if queue is None else f"{queue}_{store}"
     return queue or store, f"{prefix}{queue or store}", f"{prefix}{with_store}", f"{mount.prefix or ''}.{with_store}"
