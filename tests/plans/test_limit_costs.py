@@ -1,10 +1,11 @@
 """Counts the statements of a call in a backlog under a concurrency limit that is reached.
 
-BEGIN and COMMIT count as statements. The threads that a timer wakes are left out, because their share depends on the
-machine's speed.
+COMMIT counts as a statement. What depends on the machine's speed is left out: the threads that a timer wakes, and on
+SQLite the probes of the worker's gaps. So is BEGIN, because a busy worker sends it directly to the driver.
 """
 
 import threading
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,6 +16,7 @@ from sqlalchemy import Engine, event
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 import qstore
+from qstore.worker.store import gaps
 from tests.support.conditions import wait_until
 from tests.support.databases import empty_database
 from tests.support.marks import on_postgresql
@@ -26,18 +28,25 @@ CALLS = 100
 
 AT_ONCE = 2
 
-COUNTED_THREADS = ("qstore-worker", "Dummy")
-"""`Dummy` is the name of the watcher's thread, which `threading` has not started."""
+COUNTED_THREADS = {"postgresql": ("qstore-worker", "Dummy"), "sqlite": ("qstore-worker",)}
+"""`Dummy` is the watcher. On PostgreSQL, notifications wake it. On SQLite, it polls each 10 ms."""
+
+
+def is_in_gap() -> bool:
+    """Whether this thread is pausing for other writers. The longer a backlog takes, the more gaps it has."""
+    return any(frame.f_globals is vars(gaps) for frame, _ in traceback.walk_stack(None))
 
 
 @contextmanager
-def recording() -> Iterator[list[str]]:
+def recording(database: str) -> Iterator[list[str]]:
     """Yield a list that gets the first word of each statement of a worker."""
     statements = []
 
     def record(statement: str) -> None:
-        if threading.current_thread().name.startswith(COUNTED_THREADS):
-            statements.append(statement.split(maxsplit=1)[0])
+        first_word = statement.split(maxsplit=1)[0]
+        is_counted_thread = threading.current_thread().name.startswith(COUNTED_THREADS[database])
+        if is_counted_thread and first_word != "BEGIN" and not is_in_gap():
+            statements.append(first_word)
 
     def on_statement(_connection: object, _cursor: object, statement: str, *_: object) -> None:
         record(statement)
@@ -85,10 +94,10 @@ def statements_of_backlog(engine: Engine, queue: str) -> list[str]:
     Base.metadata.create_all(engine)
     add_row.send_many(engine, [{"number": number} for number in range(CALLS)])
     worker = tasks.worker(
-        sessionmaker(engine), queues=[queue], concurrency=4, on_event=lambda it: events.append(it.name)
+        sessionmaker(engine), queues=[queue], concurrency=4, on_event=lambda report: events.append(report.name)
     )
     thread = threading.Thread(target=worker.run)
-    with recording() as statements:
+    with recording(engine.dialect.name) as statements:
         thread.start()
         try:
             wait_until(lambda: count_parked() == CALLS - AT_ONCE)
@@ -102,14 +111,13 @@ def statements_of_backlog(engine: Engine, queue: str) -> list[str]:
             thread.join()
 
 
-@pytest.mark.timing  # on a stalled machine, the worker's polls and renewals add commits
 @pytest.mark.parametrize(
     ("database", "queue", "most_statements", "most_commits"),
     [
         on_postgresql(pytest.param("postgresql", "default", 16, 2.5)),
         on_postgresql(pytest.param("postgresql", "ordered", 16, 2.5)),
-        ("sqlite", "default", 29, 5.5),
-        ("sqlite", "ordered", 33, 5.5),
+        ("sqlite", "default", 24, 4.6),
+        ("sqlite", "ordered", 26, 4.6),
     ],
 )
 def test_a_call_under_a_limit_that_is_reached_takes_few_statements(
