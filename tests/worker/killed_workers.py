@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from math import inf
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -19,6 +20,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from qstore import AsyncWorker, Tasks, Worker, WorkerEvent
+from tests.support.conditions import PATIENCE
 from tests.support.databases import for_worker
 from tests.support.processes import Child, Ready
 from tests.support.seeds import seed_of
@@ -294,11 +296,14 @@ def managed(shop: Shop, count: int, worker: Callable[..., None] = work) -> Itera
         manager.close()
 
 
-def wait_until_empty(shop: Shop, manager: ProcessManager, at_most: float) -> None:
-    """Wait until all messages are handled, and keep the workers running."""
-    ends = time.monotonic() + at_most
-    while shop.waiting():
-        assert time.monotonic() < ends, f"{shop.waiting()} messages are left"
+def wait_until_empty(shop: Shop, manager: ProcessManager) -> None:
+    """Wait as long as messages end, however slowly, and keep the workers running."""
+    fewest = inf
+    while left := shop.waiting():
+        if left < fewest:
+            fewest = left
+            deadline = time.monotonic() + PATIENCE
+        assert time.monotonic() < deadline, f"none of the last {left} messages has ended within {PATIENCE} seconds"
         manager.replace_ended()
         time.sleep(0.05)
 

@@ -62,19 +62,19 @@ def publish(shop: Shop, kinds: tuple[str, ...]) -> dict[int, str]:
             return dict(zip(shop.queue.publish_many(messages), kinds, strict=True))
 
 
-def disturb(shop: Shop, signals: list[signal.Signals], at_most: float = 60) -> None:
+def disturb(shop: Shop, signals: list[signal.Signals]) -> None:
     shop.add_activity()
     kinds = publish(shop, (*KINDS, *KILLERS))
     with managed(shop, 2) as manager:
         for number in signals:
             kinds |= publish(shop, tuple(random.choices(KINDS, k=5)))
             manager.disturb(number)
-        wait_until_empty(shop, manager, at_most)
+        wait_until_empty(shop, manager)
         kinds |= publish(shop, KINDS * 3)
         manager.stop()
         assert shop.leased() == 0
     with managed(shop, 1) as manager:
-        wait_until_empty(shop, manager, at_most)
+        wait_until_empty(shop, manager)
     check(shop, kinds, signals=len(signals))
     check_attempts(shop)
 
@@ -86,7 +86,7 @@ def test_each_message_takes_effect_once_although_workers_are_killed(killed_shop:
     if signals == "each once":
         disturb(killed_shop, list(SIGNALS))
     else:
-        disturb(killed_shop, random.choices(SIGNALS, weights=(4, 2, 2, 1), k=200), at_most=600)
+        disturb(killed_shop, random.choices(SIGNALS, weights=(4, 2, 2, 1), k=200))
 
 
 def test_with_real_commits_no_worker_commits_after_it_has_lost_its_message(killed_shop: Shop) -> None:
@@ -98,7 +98,7 @@ def test_with_real_commits_no_worker_commits_after_it_has_lost_its_message(kille
         for number in (signal.SIGSTOP, *SIGNALS):
             kinds |= publish(killed_shop, ("quick", "quick", "commit and fail") * 8)
             manager.disturb(number)
-        wait_until_empty(killed_shop, manager, 60)
+        wait_until_empty(killed_shop, manager)
     check(killed_shop, kinds)
     check_attempts(killed_shop)
     steps = killed_shop.rows("SELECT message, attempt FROM steps ORDER BY message, id")
@@ -129,7 +129,7 @@ def test_message_that_kills_its_process_becomes_a_dead_letter_and_those_beside_i
     messages = [("a", "killer"), ("a", "quick"), ("b", "slow"), ("c", "slow"), ("d", "slow")]
     killer, *healthy = killed_shop.queue.publish_many([(group, Event(kind=kind)) for group, kind in messages])
     with managed(killed_shop, 1, work_beside) as manager:
-        wait_until_empty(killed_shop, manager, 60)
+        wait_until_empty(killed_shop, manager)
     assert killed_shop.effects() == healthy
     assert killed_shop.rows("SELECT seq FROM qstore_transport_dead_letters") == [(killer,)]
     [(_, reason)] = killed_shop.dead_letters()
@@ -149,7 +149,7 @@ def test_deployments_under_load_lose_no_message(killed_shop: Shop, tmp_path: Pat
             manager.stop()
             assert killed_shop.leased() == 0
     with managed(killed_shop, 1, worker) as manager:
-        wait_until_empty(killed_shop, manager, 60)
+        wait_until_empty(killed_shop, manager)
         manager.stop()
     check(killed_shop, kinds)
     check_deliveries(log, kinds)
