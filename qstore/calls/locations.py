@@ -39,7 +39,7 @@ class Tables(Protocol):
 
 
 class Location(Tables, Protocol):
-    """The tables of a store together with a bind of their database, such as an item of `View.locations`."""
+    """The tables of a store together with a bind of their database, such as an item of `View.places`."""
 
     @property
     def bind(self) -> Bind:

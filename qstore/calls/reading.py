@@ -59,7 +59,7 @@ class _Located(NamedTuple):
 
 
 class CallReader:
-    """Reads and finds the calls in some stores, such as `view.locations`.
+    """Reads and finds the calls in some stores, such as `view.places`.
 
     The binds must be sync. Each method raises a FormatError if a queue that it reads lacks the revision for calls.
     """

@@ -46,9 +46,9 @@ class DeadLetterChange:
         action = Action("retry", in_bulk=not self.ids)
         matches = self._matches()
         if self.max_per_queue:
-            refused = actions.plan(self.view.locations, action, matches).effects.unchanged
+            refused = actions.plan(self.view.places, action, matches).effects.unchanged
             matches = matches.without(self._beyond_maximum(matches.without(refused)))
-        plan = announce(self.view.locations, action, matches)
+        plan = announce(self.view.places, action, matches)
         self._apply(action, plan.selection, plan.effects.unchanged)
         if plan.effects.unchanged and self.ids:
             raise typer.Exit(1)
@@ -63,7 +63,7 @@ class DeadLetterChange:
             echo(f"Keeping {counted(len(kept), 'dead call')} for {reasons}: {first_refs(kept)}.", err=True)
         matches = matches.without(kept)
         selection = announce(
-            self.view.locations, action, matches.without(self._beyond_maximum(matches)), asks=asks
+            self.view.places, action, matches.without(self._beyond_maximum(matches)), asks=asks
         ).selection
         if asks and selection.count:
             self._confirm(selection)
@@ -80,7 +80,7 @@ class DeadLetterChange:
             if self.ids:
                 selection.dead[queue.name] = ids_in(queue, "dead_letters", self.ids)
             else:
-                maximum = None if queue in task_queues(self.view.locations) else self.max_per_queue
+                maximum = None if queue in task_queues(self.view.places) else self.max_per_queue
                 selection.dead[queue.name] = {id for batch in letters.batches(most=maximum) for id in batch}
         return selection
 
@@ -92,8 +92,8 @@ class DeadLetterChange:
 
     def _to_keep(self, matches: Selection, *, keeps_awaited: bool) -> set[CallId]:
         if keeps_awaited:
-            return needed_among(self.view.locations, matches)
-        return set() if self.ids else set(pending_undos_among(self.view.locations, matches))
+            return needed_among(self.view.places, matches)
+        return set() if self.ids else set(pending_undos_among(self.view.places, matches))
 
     def _confirm(self, selection: Selection) -> None:
         counts = {queue.name: len(selection.dead[queue.name]) for queue, _ in self.chosen}

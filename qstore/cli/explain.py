@@ -71,7 +71,7 @@ def explain(
 
 def _refuse_without_transport(view: View, group: str | None, seq: int | None) -> None:
     """Raise InvalidInput for a group or a seq if the only queues are localqueues. The view would advise Python code."""
-    stores = {location.store for location in view.locations}
+    stores = {location.store for location in view.places}
     if TRANSPORT.name in stores or LOCALQUEUE.name not in stores:
         return
     if seq is not None:
@@ -92,9 +92,7 @@ def _where_to_ask(view: View, asked: dict[str, Any]) -> list[tuple[str, dict[str
         return [("", asked)]
     store = TRANSPORT.name if asked["id"] is None else LOCALQUEUE.name
     names = [
-        location.name
-        for location in view.locations
-        if location.store == store and location.label and asked["key"] is None
+        location.name for location in view.places if location.store == store and location.label and asked["key"] is None
     ]
     found = {name: view.explain(**asked, queue=name) for name in names}
     having = [name for name, explanation in found.items() if explanation.state != "absent"]

@@ -103,7 +103,7 @@ def topics(place: Place, json: Json = False, prefix: Prefix = None, schema: Sche
 @contextmanager
 def _localkvs(place: str, prefix: str | None, schema: str | None) -> Iterator[list[Reader]]:
     with open_view(of_store(place, LOCALKV.name), naming=naming_of(prefix, schema)) as view:
-        found = [location for location in view.locations if location.store == LOCALKV.name]
+        found = [location for location in view.places if location.store == LOCALKV.name]
         yield [Reader(location) for location in found or [view.place(LOCALKV.name)]]  # `place` raises the error
 
 

@@ -59,7 +59,7 @@ def peek(
       keys           the keys of a localkv
     """  # noqa: D301  click does not wrap the paragraph after \b
     with viewing(place, queue, prefix, schema) as view:
-        kinds = [what.value] if what else _default_kinds(view.locations)
+        kinds = [what.value] if what else _default_kinds(view.places)
         found = [view.peek(kind, most, prefix=prefix_of_keys) for kind in kinds]
     for rows in filter(None, found):
         if json:

@@ -27,7 +27,7 @@ def chosen_queues(
     view: View, store: QueueKind | None, queue: str | None, *, required: bool = True
 ) -> Sequence[StoreLocation]:
     """Return the queues that match --store and --queue. With `required`, a place without queues is an error."""
-    found = [location for location in view.locations if location.kind.is_queue]
+    found = [location for location in view.places if location.kind.is_queue]
     if not found and (required or store):
         raise InvalidInput("PLACE", f"expected a transport or a localqueue, found only {', '.join(view.stores)}")
     if queue is not None:

@@ -100,7 +100,7 @@ def _all_pauses(view: View, found: list[Summary]) -> list[dict[str, Any]]:
 def _paused_tasks(view: View, found: list[Summary]) -> dict[str, list[dict[str, Any]]]:
     """Return the paused tasks by the names of the queues of their mount."""
     readable = {summary.name for summary in found if summary.error is None}
-    queues = [location for location in view.locations if location.queue and location.name in readable]
+    queues = [location for location in view.places if location.queue and location.name in readable]
     paused: dict[str, list[dict[str, Any]]] = {}
     for source in sources_of([Reader(location) for location in queues]):
         paused |= dict.fromkeys(source.names.values(), paused_tasks_of(source))
@@ -112,7 +112,7 @@ def _as_json(view: View, found: list[Summary]) -> list[dict[str, Any]]:
     rows = []
     pauses = _pauses(view, found)
     paused_tasks = _paused_tasks(view, found)
-    for location, summary in zip(view.locations, found, strict=True):
+    for location, summary in zip(view.places, found, strict=True):
         row = asdict(summary)
         row["queue"] = location.name if location.kind.is_queue else None
         if location.kind.is_queue:

@@ -24,7 +24,7 @@ _UNCHANGED = {"pause": "active schedule", "resume": "paused schedule", "remove":
 def print_schedules(view: View, task: str | None, key_prefix: str, most: int, *, json: bool) -> None:
     """Print the schedules in code, and the first schedules that were made at run time."""
     of_code = in_code(view, task, key_prefix)
-    stores = task_localkvs(view.locations)
+    stores = task_localkvs(view.places)
     found = (
         {"store": location.name} | row for location in stores for row in matching(Reader(location), task, key_prefix)
     )

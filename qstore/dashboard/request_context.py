@@ -86,7 +86,7 @@ class RequestContext:
     @cached_property
     def task_queues(self) -> set[str]:
         """The names of the queues whose messages are calls."""
-        return {queue.name for queue in task_queues(self.view.locations)}
+        return {queue.name for queue in task_queues(self.view.places)}
 
     @cached_property
     def paused_tasks(self) -> dict[str, Record]:
@@ -111,5 +111,5 @@ class RequestContext:
 
 def localkv_of(view: View, name: str) -> Reader:
     """Return a reader of a localkv."""
-    [location] = [location for location in view.locations if location.store == LOCALKV.name and location.name == name]
+    [location] = [location for location in view.places if location.store == LOCALKV.name and location.name == name]
     return Reader(location)

@@ -40,7 +40,7 @@ class TaskNames:
 
 def _read(view: View) -> list[str]:
     names = set[str]()
-    for source in sources_of([Reader(queue) for queue in task_queues(view.locations)]):
+    for source in sources_of([Reader(queue) for queue in task_queues(view.places)]):
         totals = source.select(TOTALS, TOTALS.c.kind).where(TOTALS.c.minute >= source.time(RECENT)).distinct()
         names.update(kind for (kind,) in source.rows(totals))
         for worker in workers_of(source):

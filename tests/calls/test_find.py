@@ -118,14 +118,14 @@ def test_a_search_only_reads(each_database):
 def test_a_view_needs_no_code_of_the_application(sync_scene):
     refs = sync_scene.each_state()
     with qstore.open_view(sync_scene.app.engine.url.render_as_string(hide_password=False)) as view:
-        assert Calls(view.locations).status(refs["dead"]) == sync_scene.ask("status", refs["dead"])
+        assert Calls(view.places).status(refs["dead"]) == sync_scene.ask("status", refs["dead"])
 
 
 def test_calls_in_a_native_file(tmp_path):
     with qstore.LocalQueueRepository.open(tmp_path, name="mails") as queue:
         ids = queue.send_many([{"kind": "mail", "data": {"to": name}} for name in "ab"])
     with qstore.open_view(tmp_path) as view:
-        [call] = Calls(view.locations).find(CallFilter(arguments={"to": "b"})).calls
+        [call] = Calls(view.places).find(CallFilter(arguments={"to": "b"})).calls
     assert (call.ref, call.state) == (f"mails:{ids[1]}", "queued")
 
 

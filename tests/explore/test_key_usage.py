@@ -129,7 +129,7 @@ def test_with_several_localkvs_each_row_names_its_store(kv, empty_engine):
     other.topic("room", int).publish(1)
     with qstore.open_view(empty_engine) as view, kv.lock("import"):
         own_name, other_name = (
-            next(location.name for location in view.locations if location.naming.prefix == prefix)
+            next(location.name for location in view.places if location.naming.prefix == prefix)
             for prefix in ("qstore_", "other_")
         )
         assert [row[:2] for row in rows(view.prefixes, limit=2)] == [(other_name, "b:"), (own_name, "$a$:")]

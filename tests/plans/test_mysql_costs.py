@@ -185,8 +185,8 @@ def test_the_effects_for_one_call_do_not_read_the_calls_that_wait_for_signals(ac
         steps = "SELECT queue, message_id, 'start', 'waiting', NULL, 0, 0 FROM qstore_activity_parked"
         mysql.rows(url, f"INSERT INTO qstore_activity_steps {steps}")
         with qstore.open_view(engine) as view:
-            selection = Calls(view.locations).named(Action(action), [dead.ref])
-            reads = reads_of(view.engine, lambda _: effects_of(view.locations, Action(action), selection))
+            selection = Calls(view.places).named(Action(action), [dead.ref])
+            reads = reads_of(view.engine, lambda _: effects_of(view.places, Action(action), selection))
 
     assert 0 < reads < MANY / 2  # a cancellation inspects the tables twice, with about 500 reads each
 

@@ -110,7 +110,7 @@ def test_each_message_is_read_a_few_times(engine, kind, fill):
         pytest.skip("stored views have no hints, and InnoDB renews its statistics within seconds")
     fill(engine)
     with viewed(engine, kind) as (connection, view):
-        queries = definitions(view.locations, [])
+        queries = definitions(view.places, [])
         reads = {
             "messages": lambda: view.peek("messages", ROWS),
             "groups": lambda: view.peek("groups", ROWS),

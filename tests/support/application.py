@@ -144,7 +144,7 @@ class Application:
 
     def why_cancelled(self, call: qstore.Sent) -> Cause | None:
         with qstore.open_view(self.engine) as view:
-            return Calls(view.locations, self.tasks.clock).why_cancelled(call.ref)
+            return Calls(view.places, self.tasks.clock).why_cancelled(call.ref)
 
     def notes(self) -> list[str]:
         with self.sessions() as session:

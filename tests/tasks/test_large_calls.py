@@ -82,7 +82,7 @@ def test_a_tool_runs_a_schedule_with_a_large_argument(app: Application) -> None:
     app.recorder().schedule(app.engine, "ada", every=60, arguments={"value": "x" * 100_000})
 
     with qstore.open_view(app.engine) as view:
-        [queue] = [location for location in view.locations if location.name == "default"]
+        [queue] = [location for location in view.places if location.name == "default"]
         run_now(app.engine, queue, ScheduleId("record", "ada"))
 
     assert len(app.waiting()) == 1

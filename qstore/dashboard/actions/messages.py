@@ -18,7 +18,7 @@ _STATES = {state: "ready" if state in ("waiting", "orphaned") else state for sta
 
 def change_queue(form: Form, view: View, target: Reachable) -> int:
     """Apply "pause", "resume" or "release". Returns the number of changes."""
-    queue = choose_queue(view.locations, form.queue)
+    queue = choose_queue(view.places, form.queue)
     with repository_of(queue, target) as repository:
         if form.name == "pause":
             if view.activity.pauses(queue=queue.name):  # the page then shows the other operator's reason
@@ -33,9 +33,7 @@ def change_queue(form: Form, view: View, target: Reachable) -> int:
         shown = MessageState(_STATES[state], form.number("attempt", "a number of attempts"))
         found = internals(repository).release_if(id, shown)
     if found != shown:
-        raise _outdated(
-            Terms(queue.name, queue in task_queues(view.locations)), id, state, found.name if found else None
-        )
+        raise _outdated(Terms(queue.name, queue in task_queues(view.places)), id, state, found.name if found else None)
     return 1
 
 

@@ -28,9 +28,7 @@ _POLL = 0.05
 
 def once(fields: Mapping[str, str], view: View, target: Reachable, act: Callable[[], dict[str, str]]) -> dict[str, str]:
     """Call `act` and return its result, or return the result of an earlier request with the same `fields`."""
-    stores = task_localkvs(view.locations) or [
-        location for location in view.locations if location.store == LOCALKV.name
-    ]
+    stores = task_localkvs(view.places) or [location for location in view.places if location.store == LOCALKV.name]
     if "token" not in fields or not stores:
         return act()
     key = f"qstore:form:{sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()}"

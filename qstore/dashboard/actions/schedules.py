@@ -15,7 +15,7 @@ def change_schedule(form: Form, view: View, target: Reachable) -> Changed:
     key = form.fields.get("schedule", "")
     if task is not None:
         require_keys(show_payloads=form.show_payloads)
-    with writing_to(call_stores(view.locations), target) as locations:
+    with writing_to(call_stores(view.places), target) as locations:
         operator = Operator(view, locations, form.fields.get("store"))
         try:
             if form.name == "run":

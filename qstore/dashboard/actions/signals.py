@@ -24,13 +24,13 @@ def send_signal(form: Form, view: View, target: Reachable) -> int:
     except InvalidInput as error:
         raise InvalidValue("value", str(error).removeprefix(f"{error.field}: ")) from error
     ref = f"{form.queue}:{form.number('id')}"
-    mount = choose_queue(view.locations, form.queue).mount
+    mount = choose_queue(view.places, form.queue).mount
     name = view.explain(ref=ref, capped=True).data.get("signal")
-    steps = Calls(call_stores(view.locations)).steps(ref)
+    steps = Calls(call_stores(view.places)).steps(ref)
     if name is None or digest_of_wait(name, steps) != form.fields.get("digest"):
         raise Outdated(f"The wait of {ref} that the page showed has ended. Nothing was changed. Load the page again.")
     with writing_to(
-        [location for location in task_queues(view.locations) if location.mount == mount], target
+        [location for location in task_queues(view.places) if location.mount == mount], target
     ) as locations:
         woken = Calls(locations).signal(name, value, None)
     if woken is None:

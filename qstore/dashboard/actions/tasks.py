@@ -13,7 +13,7 @@ def change_task(form: Form, view: View, target: Reachable) -> int:
     """Pause or resume a task in each mount that has it. Returns the number of these mounts."""
     task = form.fields.get("task", "")
     pauses = [pause for pause in view.activity.paused_tasks() if pause["task"] == task]
-    with writing_to(task_queues(view.locations), target) as locations:
+    with writing_to(task_queues(view.places), target) as locations:
         mounts = by_mount(locations)
         if form.name == "resume-task":
             form.check_pauses(pauses[-1:])  # of several mounts, a page shows the last pause

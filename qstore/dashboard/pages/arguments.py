@@ -32,7 +32,7 @@ def after_id(context: RequestContext) -> int | None:
 def chosen_queue(context: RequestContext, name: str = "queue") -> StoreLocation:
     """Return the queue that an argument names."""
     wanted = required(context, name)
-    for location in context.view.locations:
+    for location in context.view.places:
         if location.kind.is_queue and location.name == wanted:
             return location
     raise NotFound(f"There is no queue {short_repr(wanted)}. The overview lists all queues.")

@@ -42,7 +42,7 @@ def by_search(context: RequestContext, action: Action) -> Chosen:
     """Choose the calls that match a search."""
     conditions = {name: context.args[name] for name in CONDITIONS if name in context.args}
     filter = call_filter(conditions, context.view.browse.now(), show_payloads=context.show_payloads)
-    selection = Calls(call_stores(context.view.locations)).matching(action, filter, COUNT_SECONDS, MOST_COUNTED)
+    selection = Calls(call_stores(context.view.places)).matching(action, filter, COUNT_SECONDS, MOST_COUNTED)
     listing = url("calls", conditions)
     return Chosen(selection=selection, back=listing, afterwards=listing, conditions=conditions)
 
@@ -53,7 +53,7 @@ def by_boxes(context: RequestContext, action: Action) -> Chosen:
     if listing.partition("?")[0] not in ("calls", "dead-letters"):
         raise InvalidInput("list", f"expected the page Calls or Dead letters, found {short_repr(listing)}")
     refs = ticked_refs(context.args.get(TICKED, ""))
-    selection = Calls(call_stores(context.view.locations)).named(action, refs)
+    selection = Calls(call_stores(context.view.places)).named(action, refs)
     boxes = url("", ticked=",".join(refs)).partition("?")[2]
     back = f"{listing}{'&' if '?' in listing else '?'}{boxes}" if boxes else listing
     return Chosen(selection=selection, back=back, afterwards=listing, ticked=refs)

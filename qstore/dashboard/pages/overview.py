@@ -73,8 +73,8 @@ def find_concerns(context: RequestContext, statuses: list[Status], now: datetime
         if display_name(status.location.engine) in locked:
             problems = despite_write_lock(problems)
         concerns += [_in_words(context, concern, status.name) for concern in problems]
-    names = {str(location): location.name for location in context.view.locations}
-    for engine in {location.engine for location in context.view.locations}:
+    names = {str(location): location.name for location in context.view.places}
+    for engine in {location.engine for location in context.view.places}:
         names[display_name(engine)] = os.path.basename(engine.url.database or "database")
 
     def in_words(problems: list[Problem]) -> list[Concern]:

@@ -41,7 +41,7 @@ class Status:
 
 def read_statuses(view: View, now: datetime, queue: str | None = None) -> list[Status]:
     """Read the state of all queues, or of one."""
-    locations = {location.name: location for location in view.locations}
+    locations = {location.name: location for location in view.places}
     recorded = {name for source in view.activity.sources(queue) for name in source.names.values()}
     pauses = {pause["queue"]: pause for pause in view.activity.pauses(queue=queue)}
     workers = view.activity.workers(queue=queue)

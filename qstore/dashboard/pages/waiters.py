@@ -19,7 +19,7 @@ MOST_WAITERS = 50
 def waiting(context: RequestContext) -> str:
     """List the first calls that wait for the call with a `ref`, and what happens to them if it is given up."""
     ref = required(context, "ref")
-    stores = call_stores(context.view.locations)
+    stores = call_stores(context.view.places)
     reader = Calls(stores)
     call = reader.status(ref)
     if call is None:

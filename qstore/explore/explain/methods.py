@@ -89,7 +89,7 @@ class ExplainMethods(ABC):
             readers = self._choose(TRANSPORT.name, queue)
             seq = check_id("seq", seq)
             return _explain(
-                self.locations,
+                self.places,
                 readers,
                 lambda reader, terms: explain_message(reader, terms, seq, min_priority, capped=capped),
                 seq,
@@ -97,9 +97,9 @@ class ExplainMethods(ABC):
         if id is not None:
             readers = self._choose(LOCALQUEUE.name, queue)
             id = check_id("id", id)
-            return _explain(self.locations, readers, lambda reader, terms: explain_queued(reader, terms, id), id)
+            return _explain(self.places, readers, lambda reader, terms: explain_queued(reader, terms, id), id)
         return _explain(
-            self.locations, self._choose(LOCALKV.name, queue), lambda reader, _: explain_key(reader, key or "")
+            self.places, self._choose(LOCALKV.name, queue), lambda reader, _: explain_key(reader, key or "")
         )
 
     def _explain_group_or_call(self, name: str, queue: str | None, min_priority: int, *, capped: bool) -> Explanation:
@@ -109,7 +109,7 @@ class ExplainMethods(ABC):
             return self.explain(ref=name, min_priority=min_priority, capped=capped)
         readers = self._choose(TRANSPORT.name, queue)
         group = _explain(
-            self.locations,
+            self.places,
             readers,
             lambda reader, terms: explain_group(reader, terms, name, min_priority, capped=capped),
         )
@@ -125,7 +125,7 @@ class ExplainMethods(ABC):
 
     @property
     @abstractmethod
-    def locations(self) -> tuple[StoreLocation, ...]:
+    def places(self) -> tuple[StoreLocation, ...]:
         """The locations of the stores."""
 
     @abstractmethod
