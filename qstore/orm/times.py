@@ -20,6 +20,7 @@ from sqlalchemy.sql.operators import OperatorType
 from qstore.common.clock import utc
 from qstore.compat.sqlalchemy.ancestors import unwrapped
 from qstore.errors import InvalidInput
+from qstore.formats.naming import MYSQL
 from qstore.orm.epochs import with_time_zone
 from qstore.orm.functions import Sql, define
 from qstore.orm.surroundings import operations_around, stored_type
@@ -161,7 +162,7 @@ class Time(sa.FunctionElement[Any]):
 @compiles(Time)
 def compile_time(element: Time, compiler: SQLCompiler, **options: Any) -> str:
     """Return the SQL of a time, unless the database would compute wrongly with it."""
-    if compiler.dialect.name != "postgresql":
+    if compiler.dialect.name in ("sqlite", *MYSQL):  # `str` of a statement knows no database
         _refuse_arithmetic(compiler.dialect)
     return compiler.process(element.clauses.clauses[0], **options)
 

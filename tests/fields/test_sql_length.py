@@ -1,4 +1,6 @@
-"""On SQLite, a query reads a field once for each use. Users see its SQL in each error and log."""
+"""Users print a query, and see its SQL in each error and log. On SQLite, it reads a field once for each use."""
+
+from datetime import timedelta
 
 import pytest
 import sqlalchemy as sa
@@ -21,3 +23,16 @@ QUERIES = {
 @pytest.mark.parametrize("name", QUERIES)
 def test_the_sql_of_a_field_is_short(name):
     assert len(str(QUERIES[name].compile(dialect=sqlite.dialect()))) <= LONGEST_FOR_A_FIELD
+
+
+PRINTED = {
+    **QUERIES,
+    "a nested contains": sa.select(payload.contains({"items": [{"sku": "A1"}]}), payload.has_key("to")),
+    "the conversions": sa.select(payload["user"].as_uuid(), payload["at"].as_datetime()),
+    "the arithmetic of PostgreSQL": sa.select(payload["at"].as_datetime() + timedelta(days=1)),
+}
+
+
+@pytest.mark.parametrize("name", PRINTED)
+def test_a_query_can_be_printed_without_a_database(name):
+    assert "payload_data" in str(PRINTED[name])
