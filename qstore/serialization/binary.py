@@ -10,11 +10,13 @@ from pydantic.fields import FieldInfo
 from typing_extensions import Doc
 
 
-def bytes_to_json(value: bytes) -> str | dict[str, str]:
+def bytes_to_json(value: object) -> str | dict[str, str]:
     """Return UTF-8 as a text, and other bytes as an object.
 
     A worker of qstore 0.17.0 cannot read the object, and postpones the call. It would take a text for the bytes.
     """
+    if not isinstance(value, (bytes, bytearray)):
+        raise TypeError(f"expected bytes, found {type(value).__name__}")
     try:
         return value.decode()
     except UnicodeDecodeError:

@@ -7,7 +7,7 @@ import pytest
 from annotated_types import MaxLen
 from pydantic import Base64Bytes, Field, PlainSerializer, StrictBytes, conbytes
 
-from qstore import InvalidInput, open_view, steps
+from qstore import InvalidInput, InvalidType, open_view, steps
 from tests.support.application import Application, only_sqlite
 from tests.tasks.defining import task_of
 
@@ -129,6 +129,12 @@ def test_the_results_of_a_task_and_of_a_replayed_step_can_be_any_bytes(app: Appl
 
     assert app.calls == ["render"]
     assert thumbnail.result(app.engine, call) == PNG
+
+
+@only_sqlite
+def test_a_text_among_bytes_is_refused_with_both_types(app: Application) -> None:
+    with pytest.raises(InvalidType, match="expected bytes, found str"):
+        task_of(app, list[bytes]).send(app.engine, ["abc"])
 
 
 @only_sqlite
