@@ -42,7 +42,8 @@ _MICROSECONDS = r"regexp_replace(<3>, '([.][0-9]{6})[0-9]+', '\1')"
 _VALID = f"substring({_MICROSECONDS} FROM '^{_DAY}(?:{_TIME}(?:Z|{_OFFSET})?)?$')"
 _INSTANT = f"CAST(substring({_VALID} || 'Z' FROM '^.{{10}}[^-+Z]*(?:Z|[-+][^Z]*)') AS timestamptz)"
 # An offset can move a time beyond the years that Python has.
-_BEFORE, _BEHIND = "'0001-12-31 23:59:59.999999Z BC'", "'10000-01-01Z'"
+_BEFORE = "'0001-12-31 23:59:59.999999Z BC'"
+_BEHIND = "'10000-01-01Z'"
 _ON_POSTGRESQL = f"nullif(nullif(least(greatest({_INSTANT}, {_BEFORE}), {_BEHIND}), {_BEFORE}), {_BEHIND})"
 
 # `convert_tz` would leave a time before 1970 as it is. So the offset is subtracted, as a number such as -53000.

@@ -41,7 +41,8 @@ def with_any_bytes(annotation: Any) -> Any:
     """
     if annotation is bytes:
         return Annotated[bytes, *_ANY_BYTES]
-    origin, parts = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    parts = get_args(annotation)
     is_optional = origin is Union and len(parts) == 2 and NoneType in parts
     if origin is Annotated and all(map(_is_length_or_description, parts[1:])):
         if parts[0] is bytes:  # in this order, pydantic's error speaks of bytes, and not of items

@@ -33,14 +33,16 @@ def _is_alike(had: str, atom: str, kind: str) -> str:
 
 def _has_each(had_items: str, wanted_items: str, levels: int) -> str:
     """Return SQLite's condition that a list or an object has a match for each item or field of another one."""
-    had, wanted = f"qstore_had{levels}", f"qstore_wanted{levels}"
+    had = f"qstore_had{levels}"
+    wanted = f"qstore_wanted{levels}"
     has_same_name = f"({had}.key = {wanted}.key OR typeof({wanted}.key) = 'integer')"
     is_match = f"{has_same_name} AND {_is_alike(had, f'{wanted}.atom', f'{wanted}.type')}"
     if levels > 1:
         is_match = f"{_has_each(_parts_of(had), _parts_of(wanted), levels - 1)} AND {is_match}"
     else:
         is_match = f"{is_match} AND {_fails_if_it_has_parts(wanted)}"
-    had_rows, wanted_rows = f"{had_items} AS {had}", f"{wanted_items} AS {wanted}"
+    had_rows = f"{had_items} AS {had}"
+    wanted_rows = f"{wanted_items} AS {wanted}"
     if levels <= _LEVELS_WITH_EXISTS:
         has_match = f"EXISTS (SELECT 1 FROM {had_rows} WHERE {is_match})"  # noqa: S608  constants
         return f"NOT EXISTS (SELECT 1 FROM {wanted_rows} WHERE NOT {has_match})"  # noqa: S608  constants
