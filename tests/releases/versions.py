@@ -30,6 +30,7 @@ RELEASES = [
     "5675a790",  # 0.15.0
     "f1658daf",  # 0.16.0
     "69344493",  # 0.17.0
+    "3ffbe772",  # 0.18.0
 ]
 """The commit of each release."""
 
