@@ -59,6 +59,8 @@ class Message:
     holder: str | None = None
     expiry: float | None = None
     ended: int = 0
+    is_overtaken: bool = False
+    """Whether a redriven message of the group was claimed since the last delivery. The lease can then be stale."""
 
     def is_held(self, now: float) -> bool:
         return self.expiry is not None and self.expiry >= now
@@ -141,6 +143,9 @@ class TransportModel(Model):
             assert attempt == message.ended + 1 if is_exact else 1 <= attempt <= message.ended + 1, message
             message.holder, message.expiry, message.ended = call.client, expiry, attempt - 1
             group.turn, group.tried = (now, now), seq
+            for other in self.messages.values():
+                if other.group == name:
+                    other.is_overtaken = other is not message
         if len(found) < most:
             assert not self._heads(call.given["floor"], now), "there are more messages"
 
@@ -155,6 +160,8 @@ class TransportModel(Model):
 
     def _current(self, call: Call, *, may_be_gone: bool = True) -> list[int]:
         found = [(seq, self.messages[seq], until) for seq, until in call.given["fences"] if seq in self.messages]
+        if call.outcome == "stale" and any(message.is_overtaken for _, message, _ in found):
+            return []
         given = [(seq, (it.holder, it.expiry) == (call.client, until)) for seq, it, until in found]
         return self.settled(call, given, len(call.given["fences"]), may_be_gone=may_be_gone)
 
