@@ -324,13 +324,16 @@ class Statement:
         return [row for row in self._defined_rows(term) if self._terms.can_sort(term.evaluate(row))]
 
     def _groupable_rows(self, term: Term) -> list[Row]:
-        """Leave out the texts that differ from an earlier one only in case, because a collation can merge them."""
+        """Leave out the texts that differ from an earlier one only in case, because a collation can merge them.
+
+        Also leave out the float -0.0. MySQL groups it apart from 0.0, also in a plain column.
+        """
         spellings: dict[str, str] = {}
         rows = []
         for row in self._defined_rows(term):
             text = str(term.evaluate(row))
             first_spelling = spellings.setdefault(text.lower(), text)
-            if text == first_spelling:
+            if text == first_spelling and text != "-0.0":
                 rows.append(row)
         return rows
 
