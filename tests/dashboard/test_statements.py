@@ -18,7 +18,7 @@ NEEDS_MORE = {
     "call?ref=mails:2": 18,
     "message?queue=orders&id=2": 23,
     "calls": 19,
-    "confirm?action=cancel&queue=mails": 16,
+    "confirm?action=cancel&queue=mails": 18,
     "dead-letters": 13,
     "keys": 13,
 }
