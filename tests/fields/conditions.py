@@ -259,8 +259,14 @@ class Conditions(Expressions):
             if None not in values:
                 pairs.append(tuple(values))
         pairs.append(tuple(self.chance.choice(CONSTANTS[kind]) for kind in kinds))
+        has_short_among_longs = any(
+            kind is Kind.LONG and any(_is_short(pair[position]) for pair in pairs)
+            for position, kind in enumerate(kinds)
+        )
 
         def is_listed(first: Any, second: Any, listed: list[tuple[Any, Any]]) -> bool | None:
+            if self.source.database == "mariadb" and has_short_among_longs:
+                raise Undefined  # it then compares all of them as floats
             if self.source.database == "turso" and None in (first, second):
                 raise Undefined  # its NOT IN is wrong for a pair with NULL, also with ordinary columns
             return disjunction(
@@ -294,6 +300,8 @@ class Conditions(Expressions):
         elif self.source.engine.name != "mysql" and self.chance.random() < 0.25:
             wanted = self.chance.choice(OTHER_SHAPES)
             container = self.chance.choice([container, container, self.field(Kind.TEXT)])
+        if "[[" in repr(wanted):
+            self.traits.add(Trait.CONTAINS_LIST_IN_LIST)
 
         def evaluate(row: Row) -> bool | None:
             value = container.evaluate(row)
@@ -301,8 +309,6 @@ class Conditions(Expressions):
                 return None  # as for a column of the type `JSONB(none_as_null=True)`
             if self.source.engine.name == "mysql" and _has_null_for_list(value, wanted):
                 raise Undefined  # the operand lacks the shape of this row
-            if self.source.database == "mariadb" and "[]" in repr(wanted)[1:]:
-                raise Undefined  # it finds a nested empty list in any list
             if self.source.database == "mariadb" and str(LONG)[:16] in repr(wanted):
                 raise Undefined  # it compares numbers as floats
             lacks_brackets = isinstance(value, list) and not isinstance(wanted, list)

@@ -17,6 +17,7 @@ class Trait(Enum):
     """The order depends on a function of fields alone, such as `coalesce`."""
     UNCONVERTED_JSON_COLUMN = auto()
     """The application's JSON stands in IN with a field, or left of a subquery's column."""
+    CONTAINS_LIST_IN_LIST = auto()
     GREATEST_OF_FIELDS = auto()
     LATE_PARAMETER_FIRST = auto()
     """A parameter without a type stands left of a field."""

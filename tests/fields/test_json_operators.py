@@ -5,7 +5,7 @@ import json
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import func, select
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, StatementError
 from sqlalchemy.orm import Session
 
 import qstore
@@ -77,6 +77,24 @@ def test_contains_finds_a_part_in_each_level(session):
     wanted = {"a": {"a": {"a": [2]}}}
     assert found(session, payload.contains(wanted)) == [1]
     assert found(session, payload.contains(sa.bindparam("wanted")), wanted=wanted) == [1]
+
+
+def test_contains_does_not_find_a_list_in_parts_of_two_lists(session):
+    send(session, {"grid": [[1], [2]]}, {"grid": [[2, 1]]})
+    wanted = {"grid": [[1, 2]]}
+    for condition in (payload.contains(wanted), payload.contains(sa.bindparam("wanted"))):
+        if getattr(session.get_bind().dialect, "is_mariadb", False):
+            with pytest.raises(StatementError, match="MariaDB cannot search for a list in a list"):
+                found(session, condition, wanted=wanted)
+        else:
+            assert found(session, condition, wanted=wanted) == [2]
+    assert found(session, payload["grid"][0].contains([1, 2])) == [2]
+
+
+def test_a_converted_field_in_a_tuple_tells_long_integers_apart(session):
+    send(session, {"id": 2**60}, {"id": 2**60 + 1}, {"id": 5})
+    pair = sa.tuple_(Message.payload_type, payload["id"].as_integer())
+    assert found(session, pair.in_([("json", 2**60), ("json", 5)])) == [1, 3]
 
 
 @only_sqlite

@@ -26,11 +26,12 @@ MAY_BE_REFUSED = {
     "postgresql": _ANYWHERE | {Trait.LATE_PARAMETER_FIRST, Trait.MIN_OR_MAX, Trait.BOOLEAN_AMONG_FIELDS},
     "mysql": _ON_MYSQL,
     "mariadb": _ON_MYSQL
-    | {Trait.MIN_OR_MAX, Trait.SORTED_BY_LABEL, Trait.SORTED_BY_FUNCTION, Trait.UNCONVERTED_JSON_COLUMN},
+    | {Trait.MIN_OR_MAX, Trait.SORTED_BY_LABEL, Trait.SORTED_BY_FUNCTION, Trait.UNCONVERTED_JSON_COLUMN}
+    | {Trait.CONTAINS_LIST_IN_LIST},
 }
 """Each other refusal fails the test. Otherwise, refusing all queries would pass it."""
 
-_ADVICE = re.compile(r"\bas_(string|integer|float|numeric|boolean|uuid|datetime)\b")
+_ADVICE = re.compile(r"\bas_(string|integer|float|numeric|boolean|uuid|datetime)\b|Use ==")
 _ERRORS_OF_POSTGRESQL = {
     Trait.FUNCTION_OF_ONE_TYPE: r"function \w+\([^)]*jsonb[^)]*\) does not exist",
     Trait.SELECTS_UNTYPED_FUNCTION: r"operator does not exist: .*jsonb",  # for the column of a subquery
@@ -51,7 +52,7 @@ _NAMES |= {"Decimal": Decimal, "UUID": UUID, "datetime": dt}
 class Verdict(StrEnum):
     RIGHT = auto()
     REFUSED = auto()
-    """qstore has raised an error that advises a conversion."""
+    """qstore has raised an error that advises a conversion, or `==`."""
     DATABASE_ERROR = auto()
     ERROR = auto()
     WRONG = auto()

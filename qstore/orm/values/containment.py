@@ -1,16 +1,17 @@
 """`contains` and `has_key`, which mean what `@>` and `?` mean for JSONB. `contains` also finds a part of a text."""
 
 from functools import cache
-from typing import Any
+from typing import Any, override
 
 import sqlalchemy as sa
 from sqlalchemy.types import NullType
 
+from qstore.errors import InvalidInput
 from qstore.orm.conversions import field_of
 from qstore.orm.functions import Function, Sql, define
 from qstore.orm.values.comparisons import UNESCAPED, as_text, json_operand
 from qstore.orm.values.forms import PLAIN, Form, InForm, as_json, form_of
-from qstore.orm.values.parameters import JsonText
+from qstore.orm.values.parameters import JsonText, operand
 
 _LEVELS_OF_SQL = 4
 """SQLite needs a subquery for each level of the wanted JSON. It gets so many if the operand is a parameter or SQL."""
@@ -122,6 +123,28 @@ def _levels(value: object) -> int:
     return 1 + max(map(_levels, parts), default=0)
 
 
+def _has_list_in_list(value: object) -> bool:
+    if isinstance(value, list):
+        return any(isinstance(item, list) or _has_list_in_list(item) for item in value)
+    return isinstance(value, dict) and any(map(_has_list_in_list, value.values()))
+
+
+class _WantedJson(JsonText):
+    """Sends the operand of `contains`."""
+
+    cache_ok = True
+
+    @override
+    def process_bind_param(self, value: Any, dialect: sa.Dialect) -> str:
+        if getattr(dialect, "is_mariadb", False) and _has_list_in_list(operand(value)):
+            raise InvalidInput(
+                "contains",
+                "MariaDB cannot search for a list in a list, because it would find [[1, 2]] in [[1], [2]]."
+                " Use ==, or search one inner list, as in field[0].contains([1, 2])",
+            )
+        return super().process_bind_param(value, dialect)
+
+
 def _arguments(field: Sql, json: Sql) -> tuple[Sql, ...]:
     stored = field_of(as_json(field))
     parent = _guarded_parent(stored.parent, stored.unchecked_parent)
@@ -130,7 +153,7 @@ def _arguments(field: Sql, json: Sql) -> tuple[Sql, ...]:
 
 def contains(field: Sql, wanted: Any, **options: Any) -> Sql:
     """Test a field for the result of `operand`. `options` are those of SQLAlchemy's `contains` for a text."""
-    json = json_operand(wanted, JsonText())
+    json = json_operand(wanted, _WantedJson())
     arguments = _arguments(field, json)
     if isinstance(wanted, (list, dict)):
         return _has_parts(_levels(wanted if isinstance(wanted, list) else [wanted]))(*arguments)
