@@ -351,7 +351,6 @@ EXCEPTIONS: dict[str, dict[str, str]] = {
     },
     "mysql": {
         "filter of an aggregate": UNSUPPORTED,
-        "Select.into": UNSUPPORTED,
         "RETURNING": UNSUPPORTED,
         "recursive sum": "Invalid data type for JSON data",
     },
@@ -365,12 +364,18 @@ EXCEPTIONS: dict[str, dict[str, str]] = {
 }
 """For each database, the shapes that give no answer, each with the reason or a part of the database's error."""
 
-JSON_ON_MYSQL = {"own element of a text, selected", "SQL as a text", "CreateView", "CreateView of a boolean"}
+JSON_ON_MYSQL = {
+    "own element of a text, selected",
+    "SQL as a text",
+    "CreateView",
+    "CreateView of a boolean",
+    "Select.into",
+}
 OTHER_ANSWERS = {
     "sqlite": {"CreateView of a boolean"},
     "postgresql": set(),
     "mysql": JSON_ON_MYSQL,
-    "mariadb": JSON_ON_MYSQL | {"Select.into"},
+    "mariadb": JSON_ON_MYSQL,
 }
 """The shapes that are known to return a field's JSON in place of its value. They do not run."""
 
