@@ -33,7 +33,7 @@ def skip_reset_on_return(pool: Pool) -> None:
 
 
 def is_exhausted(pool: Pool) -> bool:
-    """Whether a checkout would wait for another user of the pool."""
+    """Whether a checkout would wait for another user of the pool. A pool has no public name for its limit."""
     return isinstance(pool, QueuePool) and pool.checkedin() == 0 and 0 <= pool._max_overflow <= pool.overflow()
 
 
