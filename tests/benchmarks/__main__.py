@@ -44,7 +44,7 @@ SECTIONS = {
     "mysql_tasks": "tasks on MySQL or MariaDB against huey",
     "conversion": "a localkv to localkv.v2 and back",
 }
-"""What each section measures. The section's module has the same name."""
+"""The description of each section, by the name of the section's module."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

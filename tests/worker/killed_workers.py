@@ -303,7 +303,7 @@ def wait_until_empty(shop: Shop, manager: ProcessManager) -> None:
         if left < fewest:
             fewest = left
             deadline = time.monotonic() + PATIENCE
-        assert time.monotonic() < deadline, f"none of the last {left} messages has ended within {PATIENCE} seconds"
+        assert time.monotonic() < deadline, f"the workers finished no message in {PATIENCE} seconds; {left} are left"
         manager.replace_ended()
         time.sleep(0.05)
 
